@@ -31,7 +31,7 @@ from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
 _MAX_AWAITED: Final = 4
-"""Of the saves that are still being written. One that has failed never ends."""
+"""The most saves that are followed while they are being written. A save that has failed never ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,10 @@ class SaveTerms:
 def announce(
     rank: RankContext, step: int, path: str | Path, next_s: float = 0.0, terms: SaveTerms | None = None
 ) -> None:
-    """A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once."""
+    """On rank 0, tell the agent that the save of `step` is complete at `path`.
+
+    A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once.
+    """
     if rank.rank == 0 and rank.heartbeat is not None:
         obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
         # A captured loop may be refused at the very stop. The agent waits only if the ranks no longer obey by then.
@@ -86,7 +89,7 @@ class Announcer:
         self._rank = rank
         self._tracker = tracker
         self._entries: list[Entry] = []
-        """Since the oldest save that is not over. Any thread may add one."""
+        """The ledger's entries since the oldest save that is not over. Any thread may add one."""
         self._judged: set[SaveId] = set()
         """The saves in these entries that are over."""
         self._awaits_files = False
@@ -95,7 +98,8 @@ class Announcer:
         """The last save that was announced."""
         self._all_nodes_see_saves = False
         self._has_optimizer_state = True
-        """As of the last save. The optimizers may be gone by the script's exit."""
+        """Whether the optimizers had any state at the last save. They may be gone by the script's exit."""
+
         self._origin = OriginFinder(tracker.resumption)
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
@@ -138,10 +142,12 @@ class Announcer:
         awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
         self._awaits_files = any(save.finished for save in awaited)
         first_step = min((save.id.step for save in awaited), default=training_of(self._rank).step)
+        # Replace only the entries that were reviewed, because another thread may have added more.
         self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= first_step]
         self._judged = {save for save in self._judged if save.step >= first_step}
 
     def _finished(self, save: saves.Save) -> None:
+        """Announce a save that is complete, unless a restart would prefer an earlier one."""
         earlier = self._newest or self._loaded
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
@@ -163,7 +169,9 @@ class Announcer:
         loaded = self._tracker.resumption.loaded_save
         if loaded is None:
             return None
-        return next((one for one in saves.replay(self._tracker.entries) if one.id == loaded and one.state_files), None)
+        return next(
+            (save for save in saves.replay(self._tracker.entries) if save.id == loaded and save.state_files), None
+        )
 
     def _announce(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
         judge = self._rank.part(FrameworkTerms).judge
@@ -176,11 +184,15 @@ class Announcer:
                 announce(self._rank, step, checkpoint, next_s, terms)
 
     def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
-        """Count on a way to resume that has worked. Count on an untried one only for a save with an optimizer."""
+        """Return how a restart would use this save of a script without a framework.
+
+        Count on a way to resume that has worked. Count on an untried one only for a save with an optimizer.
+        """
         resumption = self._tracker.resumption
         how = self._tracker.handover.describe_restart()
         if how is not None and not self._rank.settings.restart_args and not self._is_shared(path):
             how = None
+
         savers = training_of(self._rank).savers
         has_own_resume = bool(savers) and not savers[0].saves_state  # it uses zrun's Resumable
         if resumption.has_loaded_own() or has_own_resume:
@@ -189,6 +201,7 @@ class Announcer:
             how = None
         elif how is not None:
             how += ", which is untried so far"
+
         return SaveTerms(
             resumable=how is not None,
             how=how or "",
@@ -220,6 +233,7 @@ class Announcer:
                 storage.post(self._announce_replacement)
 
     def _announce_replacement(self) -> None:
+        """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
         with self._tracker.paused():
             recorded = saves.replay(shield.without_undone(self._tracker.ledger.read()))
             finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
@@ -229,17 +243,17 @@ class Announcer:
     def _announce_last_save(self) -> None:
         if self._rank.child or not (saves.replay(self._entries) or self._tracker.resumption.workers_have_stepped()):
             return
-        found = saves.replay(shield.without_undone(self._tracker.ledger.read()))
-        newest = latest.newest_complete(found)
+        recorded_saves = saves.replay(shield.without_undone(self._tracker.ledger.read()))
+        newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._announce(newest.step, newest.path, is_export=newest.is_export)
-        elif self._newest is not None and found:
+        elif self._newest is not None and recorded_saves:
             # A last save may be unlike the others, and still have replaced the files that were announced.
-            replaced = [path for path in found[-1].state_files if path in self._newest.state_files]
+            replaced = [path for path in recorded_saves[-1].state_files if path in self._newest.state_files]
             if replaced and all(map(file_types.is_complete, replaced)):
-                is_export = latest.is_export(found[-1])
+                is_export = latest.is_export(recorded_saves[-1])
                 terms = SaveTerms(resumable=False, lacks=self._describe_lack(is_export=is_export), is_export=is_export)
-                announce(self._rank, found[-1].id.step, os.path.commonpath(replaced), terms=terms)
+                announce(self._rank, recorded_saves[-1].id.step, os.path.commonpath(replaced), terms=terms)
 
 
 def _may_have_state(optimizer: Any) -> bool:

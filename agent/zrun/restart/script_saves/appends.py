@@ -32,7 +32,10 @@ _POLL_S: Final = 0.2
 
 
 class Appends:
-    """`on_event` is a listener of the tracker. It passes each opening of a metrics file to `on_metrics`."""
+    """Finds such files in two ways: `on_event` sees those that Python opens, and `poll` those of native code.
+
+    `on_event` is a listener of the tracker. It also passes each opening of a metrics file to `on_metrics`.
+    """
 
     def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[FileEvent], None]) -> None:
         self._rank = rank
@@ -51,6 +54,7 @@ class Appends:
         opens = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
         if opens and is_metrics(name) and not name.startswith(self._own_dirs):
             self._on_metrics(event)
+
         if event.flags & os.O_TRUNC or event.is_removal:
             if len(self.emptied) < _MAX_REMEMBERED:
                 self.emptied.add(name)
@@ -76,11 +80,14 @@ class Appends:
             or len(self._known) > _MAX_REPORTED
         ):
             return
+
         with suppress(OSError):  # no descriptor is left for the listing
             for link in Path("/proc/self/fd").iterdir():
                 with suppress(OSError):  # it was closed
+                    # Descriptors 0 to 2 are the standard streams. A link's mode shows how its file was opened.
                     if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
                         self._found_open(link.readlink())
+        # With many open files, look less often, so that this takes at most 0.5 % of the time.
         self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
 
     def _found_open(self, path: Path) -> None:
@@ -90,6 +97,7 @@ class Appends:
                 self._ledger.append("open", path=str(path))
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:
+        """Name the files that an earlier attempt had open for writing, if the job takes no steps."""
         if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
             paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
             if names := sorted(path.name for path in paths if path.exists()):
@@ -100,6 +108,7 @@ class Appends:
 
 
 def _is_data(path: str) -> bool:
+    """Return whether the file that is being opened is no log, by its name and by who opens it."""
     frame: Any = sys._getframe()  # noqa: SLF001 - documented, and inspect.stack() would read source files
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in ("logging", "loguru"):
         frame = frame.f_back
@@ -107,7 +116,7 @@ def _is_data(path: str) -> bool:
 
 
 def _size(path: str) -> int | None:
-    """Return None unless the file is a regular one or does not exist yet."""
+    """Return the size of a regular file, 0 if it does not exist yet, and None for any other kind of file."""
     try:
         status = os.stat(path)  # noqa: PTH116
     except (OSError, ValueError):

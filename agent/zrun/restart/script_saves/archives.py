@@ -14,10 +14,12 @@ from zrun.watch.steps.training import training_of
 
 @dataclass(slots=True)
 class Archive:
+    """A file that a thread has created in `step`, and that may get several members."""
+
     path: Path
     step: int
     holds: Holds | None = None
-    """What all its members so far have of the training."""
+    """The parts of the training state that its members hold so far."""
 
     def add(self, holds: Holds | None) -> Holds | None:
         """Return the contents of the whole archive, now that it gets a member with `holds`."""
@@ -27,7 +29,7 @@ class Archive:
 
 
 class Archives:
-    """Takes such a stream for a part of the file that its thread has created last, in this step, and still has open."""
+    """Remembers the file that each thread has created last. `on_event` is a listener of the tracker."""
 
     def __init__(self, rank: RankContext) -> None:
         self._training = training_of(rank)
@@ -38,6 +40,7 @@ class Archives:
             self._thread.last = Archive(event.path, self._training.step)
 
     def behind(self, stream: object) -> Archive | None:
+        """Return this thread's last file, which `stream` is taken to write to, if it is of this step and still open."""
         last: Archive | None = getattr(self._thread, "last", None)
         if last is None or last.step != self._training.step or isinstance(stream, io.BytesIO):
             return None

@@ -21,9 +21,9 @@ class AsyncSaves:
         self._in_flight: list[AsyncSave] = []
 
     def begin(self, save: SaveId, folder: Path) -> AsyncSave:
-        begun = AsyncSave(save, folder)
-        self._in_flight.append(begun)
-        return begun
+        async_save = AsyncSave(save, folder)
+        self._in_flight.append(async_save)
+        return async_save
 
     def end(self, save: AsyncSave) -> None:
         self._in_flight.remove(save)

@@ -52,15 +52,17 @@ class ExtraSaves:
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
         self.file_listeners: list[Callable[[FileEvent], object]] = []
-        """The tracker's, if there is one."""
+        """The listeners of the tracker, if there is one. A `Shield` joins them during a save."""
         self.deleted: set[Path] = set()
-        """By this process."""
+        """The extra saves that this process has deleted."""
+
         self._entries: list[Entry] = []
         self._spared: set[str] = set()
         """The paths of which this process has said that they stay."""
         self._request_step = -1
         self._from_user = False
         self._unserved = False
+        """The user has requested a save, and none has been made for it yet."""
         folder = env.get(env.ATTEMPT_DIR)
         self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
 
@@ -94,14 +96,18 @@ class ExtraSaves:
         """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
         name = name_of(path)
         inventories = [_inventory_of(entry) for entry in self._entries if entry["path"] == name]
-        known = [one for one in inventories if one is not None]
-        if not known:
+        recorded_inventories = [inventory for inventory in inventories if inventory is not None]
+        if not recorded_inventories:
             return "zrun has no list of the files that it had saved there"
         try:
-            now = reads.retry(lambda: take_inventory(name))
+            current_inventory = reads.retry(lambda: take_inventory(name))
         except OSError as error:
             return f"its files cannot be checked: {error}"
-        return "" if now in known else f"it is not as zrun had it saved: {describe_difference(known[-1], now)}"
+        return (
+            ""
+            if current_inventory in recorded_inventories
+            else f"it is not as zrun had it saved: {describe_difference(recorded_inventories[-1], current_inventory)}"
+        )
 
     def in_folder(self, folder: Path) -> Iterator[Path]:
         paths = {Path(entry["path"]) for entry in self._entries}
@@ -175,12 +181,12 @@ class ExtraSaves:
         """
         newer = name_of(path)
         series = self._series_of(newer)
-        found = []
+        superseded_names = []
         for name, entry in {entry["path"]: entry for entry in self._entries}.items():
             is_spare = entry["series"] == series and not deletion.find_reason_to_keep(_state_of(entry), Successor(step))
             if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
-                found.append(name)
-        return found
+                superseded_names.append(name)
+        return superseded_names
 
     def delete(self, names: list[str], step: int, delete_remote: Callable[[str], object] | None = None) -> None:
         """Delete those that a save of `step` replaces, and say which went and which stay. A failure is a warning."""
@@ -189,11 +195,13 @@ class ExtraSaves:
                 with self.untracked():
                     if is_remote(name) and _is_empty_prefix(name):
                         continue  # an earlier attempt has deleted it
+
                     entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
                     state = _state_of(entry, self._describe_changes(name))
                     if reason := deletion.find_reason_to_keep(state, Successor(step)):
                         self._spare(name, reason)
                         continue
+
                     if not is_remote(name):
                         self._delete_local(Path(name))
                     elif not self._delete_remote(name, delete_remote):
@@ -271,7 +279,10 @@ def name_of(path: str | Path) -> str:
 
 
 def _take_supervisors_mark() -> bool:
-    """A mark from before this process is of a request that was never served."""
+    """Remove the file that marks a save request as zrun's own, and return whether it counts.
+
+    A mark from before this process is of a request that was never served.
+    """
     mark = Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST)
     with suppress(OSError):
         made_at = mark.stat().st_mtime

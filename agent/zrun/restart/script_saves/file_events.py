@@ -29,7 +29,7 @@ class Operation(Enum):
     REMOVE = auto()
     REMOVE_TREE = auto()
     LOG_OPENED = auto()
-    """The only one that comes after its operation. See script_logs.py."""
+    """A log file was opened. Only this event comes after its operation; see script_logs.py."""
 
 
 @dataclass
@@ -38,14 +38,15 @@ class FileEvent:
 
     operation: Operation
     name: str | Path
-    """As the script has spelled it, or else a Path that needs no resolving."""
+    """The path as the script has spelled it, or else a Path that needs no resolving."""
     flags: int = 0
-    """Of a call of `open`."""
+    """The flags of a call of `open`."""
     kind: Kind = Kind.OTHER
-    """Of the file that a WRITE or a MOVE produces."""
+    """The kind of the file that a WRITE or a MOVE produces."""
     holds: Holds | None = None
+    """The parts of the training state in a written file, if zrun has seen the saved value."""
     target: Path | None = None
-    """Of a MOVE."""
+    """The destination of a MOVE."""
     buffer: Any = None
     """The binary buffer of a log."""
 
@@ -62,6 +63,7 @@ class FileEvent:
         """Return each file or folder that is about to be written, replaced or deleted, with its new kind."""
         if self.target is not None:
             return [(self.path, Kind.OTHER), (self.target, self.kind)]
+        # Removing a folder as a file, or a file as a tree, fails and changes nothing.
         removes = self.is_removal and is_folder(self.path) == (self.operation is Operation.REMOVE_TREE)
         return [(self.path, self.kind)] if removes or self.operation is Operation.WRITE else []
 

@@ -1,4 +1,9 @@
-"""Hands a restarted script its own checkpoint, through `restart.args` or its resume option."""
+"""Hands a restarted script its own checkpoint, through `restart.args` or its resume option.
+
+zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So resume_option.py lists
+candidate values, and each attempt tries one. If the script does not resume with it, the attempt ends with a *refusal*,
+an error that has zrun restart it with the next value. An *export* is a save without the optimizer's state.
+"""
 
 import re
 import shlex
@@ -43,7 +48,9 @@ class Option:
 
 
 class Handover:
-    """Every rank decides for itself, from the ledger of the earlier attempts and from the files.
+    """Chooses the checkpoint to pass, remembers what was passed, and judges whether the script has accepted it.
+
+    Every rank decides for itself, from the ledger of the earlier attempts and from the files.
 
     The ranks agree because they see the same. So with several nodes, zrun acts on its own only if they share the run
     directory and the checkpoint. Frameworks and Session choose their checkpoints elsewhere.
@@ -64,6 +71,7 @@ class Handover:
         self._filled = ""
         self._try = Try(0, last=True)
         self._count = 0
+        """The number of candidate values, of which `_try` is this attempt's."""
 
     def for_worker(self) -> dict[str, Any]:
         """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
@@ -78,6 +86,7 @@ class Handover:
 
     @cached_property
     def newest(self) -> Checkpoint | None:
+        """The newest complete checkpoint of the earlier attempts."""
         return reads.insist("the script's checkpoint", lambda: latest.newest_complete(self._saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
@@ -97,23 +106,31 @@ class Handover:
         return history.has_concurrent_groups(self._entries)
 
     def _is_left_to_others(self) -> bool:
+        """Whether to pass nothing, because zrun has its own checkpoint, a framework trains, or the saves are mixed."""
         return self._rank.settings.committed is not None or self._uses_framework() or self.has_mixed_saves
 
     def _uses_framework(self) -> bool:
         """Whether an earlier attempt trained with Trainer or Lightning, which zrun resumes without an option."""
-        return any(one["event"] == "training" for one in self._entries)
+        return any(entry["event"] == "training" for entry in self._entries)
 
     def set_aside_unfinished(self) -> None:
-        """Call before the script starts, which may take the newest name for the newest complete checkpoint."""
+        """Move the last save out of the script's sight if it was cut off.
+
+        Call before the script starts, which may take the newest name for the newest complete checkpoint.
+        """
         if self._is_left_to_others() or not self._saves:
             return
+
         save = self._saves[-1]
         lacking = saves.missing(save, self._saves)
-        cut = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
-        if not (lacking or cut) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
+        incomplete_names = [
+            path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)
+        ]
+        if not (lacking or incomplete_names) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
+
         if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self.backup_dir):
-            defect = f"has an incomplete {cut[0]}" if cut else f"lacks {lacking}"
+            defect = f"has an incomplete {incomplete_names[0]}" if incomplete_names else f"lacks {lacking}"
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
             )
@@ -141,25 +158,26 @@ class Handover:
     def _is_export_refused(self) -> bool:
         """Whether the newest save is an export, and the script has accepted none of zrun's values for one."""
         is_export = self.newest is not None and self.newest.is_export
-        return is_export and any(one["event"] == OPTION_GIVEN_UP for one in self._entries)
+        return is_export and any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
 
     def _has_state_left(self) -> bool:
         """Whether zrun's state has given way to the save, and all attempts since then have failed to load that."""
-        attempts = [one["attempt"] for one in self._entries if one["event"] == STATE_GAVE_WAY]
-        failed = {one["attempt"] for one in self._entries if one["event"] == "option-failed"}
-        return bool(attempts) and failed.issuperset(range(max(attempts) + 1, self._rank.attempt))
+        attempts = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
+        failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == "option-failed"}
+        return bool(attempts) and failed_attempts.issuperset(range(max(attempts) + 1, self._rank.attempt))
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
-        attempts = {one["attempt"]: one["cause"] for one in self._entries if one["event"] == "option"}
+        attempts = {entry["attempt"]: entry["cause"] for entry in self._entries if entry["event"] == "option"}
         causes = attempts | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
-        events = {(one["attempt"], one["event"]) for one in self._entries}
+        events = {(entry["attempt"], entry["event"]) for entry in self._entries}
 
         def outcome(attempt: int) -> TryOutcome:
             if (attempt, "option-failed") in events:
                 return TryOutcome.REFUSED
             if (attempt, "stepped") in events or (attempt, own_errors.RAISED) in events:
                 return TryOutcome.TRAINED
+            # The cause of the following attempt tells how this one has ended.
             return TryOutcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else TryOutcome.STOPPED
 
         self._try = next_try(map(outcome, attempts), count)
@@ -167,6 +185,7 @@ class Handover:
         return self._try.value
 
     def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
+        """Note that the script's resume option now has `arguments`, which stand for `checkpoint`."""
         if self._rank.rank == 0 and arguments != self._filled:
             self._rank.say(f"restarting with {arguments}, the script's own resume option")
             self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
@@ -207,18 +226,21 @@ class Handover:
             return None
         return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
-    def _refuse(self, kind: type[ZrunError], how: str, *, has_read: bool = False) -> ZrunError:
-        """After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
+    def _refuse(self, kind: type[ZrunError], outcome: str, *, has_read: bool = False) -> ZrunError:
+        """Record that this value has failed, and return the error that ends the attempt.
+
+        After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
 
         Otherwise it fails, and keeps its checkpoint.
         """
         can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)
         is_final = self._try.last and not can_go_on
-        what = f"the script did not resume with {self._filled}"
+        summary = f"the script did not resume with {self._filled}"
         if has_read:  # the error may come from the load, or be a bug of the code that follows it
-            what = f"with {self._filled}, the script read its checkpoint but took no step"
-        error = kind(f"{what}: {how}", self._ask_for_arguments() if is_final else "")
+            summary = f"with {self._filled}, the script read its checkpoint but took no step"
+        error = kind(f"{summary}: {outcome}", self._ask_for_arguments() if is_final else "")
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
+
         if self._try.last and can_go_on:
             self._ledger.append(OPTION_GIVEN_UP)
         self._ledger.append("option-failed")
@@ -240,6 +262,7 @@ class Handover:
 
     @property
     def advice(self) -> str:
+        """What the user can do about a script that has not resumed."""
         if self._rank.settings.resume == "never":
             return "zrun passes the script no checkpoint, because checkpoint.resume is never."
         if self._rank.settings.restart_args:
@@ -249,6 +272,7 @@ class Handover:
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
                 "If the script trains several times, give each training its own output directory or logger name."
             )
+
         is_export = self.newest is not None and self.newest.is_export
         if self._is_export_refused() or (is_export and not self.suggestion):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."

@@ -35,6 +35,7 @@ _OF_ENTRIES: Final = {
     "os.remove": Operation.REMOVE,
     "shutil.rmtree": Operation.REMOVE_TREE,
 }
+"""The audit events that act on one directory entry."""
 _SESSION_UNWATCHED: Final = (
     "this Session runs in a process that the script has started, so its steps and hangs are not watched. "
     "Remove the spawn, and pass --nproc-per-node to zrun"
@@ -48,7 +49,7 @@ def current() -> Tracker | None:
 
 
 def installed() -> Tracker | None:
-    """Return it even while it is paused."""
+    """Return the tracker of this process, even while it is paused."""
     return _installed[0] if _installed else None
 
 
@@ -78,6 +79,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
         tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
         tracker.listeners.append(_remember_write)
+
         if rank.rank == 0:
             Announcer(rank, tracker)
         rank.step_listeners.append(tracker.step_counted)
@@ -86,6 +88,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
         extras.file_listeners = tracker.listeners
+
         if not rank.spawned:  # its rank has done this
             with Guard("the search for a save that was cut off", rank.warn):
                 reads.insist("the job's earlier output", tracker.output.recover)
@@ -121,22 +124,23 @@ def refusal(error: BaseException | None) -> BaseException | None:
     """Call when the script ends, with its error if any. Returns the error to report if zrun has more to try."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            if refused := _judge_end(tracker, error):
-                return refused.with_traceback(None if error is None else error.__traceback__)
+            if replacement_error := _judge_end(tracker, error):
+                return replacement_error.with_traceback(None if error is None else error.__traceback__)
     return None
 
 
 def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException | None:
+    """Return a refusal if the script's end may be due to its output folder or to its resume option."""
     resumption = tracker.resumption
     failure = error if error is not None and exit_code_of(error) else None
     if failure is not None and own_errors.is_recorded(tracker.entries, failure):
         own_errors.record(tracker.ledger, failure, tracker.paused)  # it shows that the resume option has worked
         tracker.output.set_up_passed()
         return None
-    refused = tracker.output.script_ended(error, resumption) or resumption.script_ended(error)
-    if refused is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
+    replacement_error = tracker.output.script_ended(error, resumption) or resumption.script_ended(error)
+    if replacement_error is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
         own_errors.record(tracker.ledger, failure, tracker.paused)
-    return refused
+    return replacement_error
 
 
 def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
@@ -162,6 +166,7 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
 
 
 def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
+    """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail."""
     file = "." if args[0] is None else args[0]
     if not isinstance(file, str | bytes | os.PathLike):
         return None
@@ -172,6 +177,8 @@ def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
     if name != "os.rename":
         path = _entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
         return FileEvent(_OF_ENTRIES[name], path) if path else None
+
+    # The arguments of os.rename are the source, the target, and a dir_fd for each.
     source = _entry(file, args[2])
     target = _entry(args[1], args[3])
     if source is None or target is None or source == target or not source.exists():

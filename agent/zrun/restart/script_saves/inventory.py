@@ -17,33 +17,34 @@ Inventory = dict[str, list[int]]
 
 
 def take_inventory(checkpoint: str | Path) -> Inventory:
-    """Links are not followed. Raises OSError."""
+    """List the checkpoint's files and folders. Links are not followed. Raises OSError."""
     if "://" in str(checkpoint):
         try:
             return _list_objects(parse_location(str(checkpoint)), "")
         except Exception as error:  # the program may reach a store that zrun has no library for
             raise OSError(f"{checkpoint} cannot be listed: {error}") from error
-    found: Inventory = {}
+
+    inventory: Inventory = {}
     unlisted = [Path(checkpoint)]
     while unlisted:
         path = unlisted.pop()
         status = path.lstat()
         is_folder = stat.S_ISDIR(status.st_mode)
-        found[os.path.relpath(path, checkpoint)] = [] if is_folder else [status.st_size, status.st_mtime_ns]
+        inventory[os.path.relpath(path, checkpoint)] = [] if is_folder else [status.st_size, status.st_mtime_ns]
         unlisted.extend(path.iterdir() if is_folder else ())
-    return found
+    return inventory
 
 
 def _list_objects(folder: StoragePath, prefix: str) -> Inventory:
     store = get_storage(folder)
-    found = {f"{prefix}{name}": [size] for name, size in store.files(folder).items()}
+    inventory = {f"{prefix}{name}": [size] for name, size in store.files(folder).items()}
     for name in store.folders(folder):
-        found |= _list_objects(folder / name, f"{prefix}{name}/")
-    return found
+        inventory |= _list_objects(folder / name, f"{prefix}{name}/")
+    return inventory
 
 
 def describe_difference(before: Inventory, now: Inventory) -> str:
-    """Return "" if the two are equal."""
+    """Name the files that were added, changed and removed, or return "" if there are none."""
     added = now.keys() - before.keys()
     differences = {
         "added": sorted(name for name in added if name.rpartition("/")[0] not in added),

@@ -13,7 +13,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 
 _MAX_SAVES: Final = 3
-"""Per process, so that a loss that often overflows cannot fill the disk."""
+"""The most saves that a process keeps, so that a loss that often overflows cannot fill the disk."""
 
 
 @dataclass(slots=True)
@@ -21,12 +21,12 @@ class _Choice:
     """What is kept from before one run of bad losses."""
 
     files: set[Path]
-    """Those that have not been preserved yet."""
+    """The chosen files that have not been preserved yet."""
     step: int = 0
     named: frozenset[Path] = frozenset()
     """The step and the files of the save that the verdict names."""
     backups: list[Path] = field(default_factory=list)
-    """Of the files in `named`."""
+    """The places where the files in `named` are preserved."""
     is_announced: bool = False
 
 
@@ -35,12 +35,12 @@ def _choose(saves: Mapping[Path, SaveId | None], bad_step: int) -> _Choice:
 
     A save of the step just before may: another rank's bad loss shows in this rank's only one update later.
     """
-    earlier = {save for save in saves.values() if save is not None and save.step < bad_step}
-    if not earlier:
+    earlier_saves = {save for save in saves.values() if save is not None and save.step < bad_step}
+    if not earlier_saves:
         return _Choice(set())
-    safe = max((save for save in earlier if save.step < bad_step - 1), default=max(earlier))
-    files = {path for path, save in saves.items() if save in (safe, max(earlier))}
-    return _Choice(files, safe.step, frozenset(path for path in files if saves[path] == safe))
+    safe_save = max((save for save in earlier_saves if save.step < bad_step - 1), default=max(earlier_saves))
+    files = {path for path, save in saves.items() if save in (safe_save, max(earlier_saves))}
+    return _Choice(files, safe_save.step, frozenset(path for path in files if saves[path] == safe_save))
 
 
 class LastHealthySave:
@@ -54,7 +54,7 @@ class LastHealthySave:
         self._rank = rank
         self._backup_dir = backup_dir
         self._chosen: dict[int, _Choice] = {}
-        """By the first step with a bad loss."""
+        """The choices so far, by the first step with a bad loss."""
 
     @property
     def is_needed(self) -> bool:
@@ -63,34 +63,39 @@ class LastHealthySave:
     def protect(
         self, paths: Iterable[Path], root: Path, saves: Mapping[Path, SaveId | None], *, in_place: bool
     ) -> None:
-        """`paths` are the files that an operation on `root` destroys, and `saves` has the save of each known file."""
+        """Preserve those of the `paths` that belong to the last healthy save.
+
+        `paths` are the files that an operation on `root` destroys, and `saves` has the save of each known file.
+        """
         step = recorder_of(self._rank).diverged_at()
         if step is None or (step not in self._chosen and len(self._chosen) >= _MAX_SAVES):
             return
         if step not in self._chosen:
             self._chosen[step] = choice = _choose(saves, step)
             self._report(choice.step, choice.named)
+
         choice = self._chosen[step]
         files = choice.files
         paths = list(paths)
         folders = {path.parent for path in paths if path in files}
-        doomed = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
-        files.difference_update(doomed)
+        doomed_paths = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
+        files.difference_update(doomed_paths)
+
         places = kept_files.places(self._backup_dir, Path(f"before-step-{step}"), root.parent)
         means = kept_files.means_against(in_place=in_place)
         try:
-            for path in filter(Path.is_file, doomed):
-                inside = path.relative_to(root.parent)
-                backup = kept_files.keep(path, [place / inside for place in places], *means)
+            for path in filter(Path.is_file, doomed_paths):
+                relative_path = path.relative_to(root.parent)
+                backup = kept_files.keep(path, [place / relative_path for place in places], *means)
                 if path in choice.named:
                     choice.backups.append(backup)
                 if not choice.is_announced:
                     choice.is_announced = True
-                    kept = backup.parents[len(inside.parts) - 1]
-                    self._rank.warn(f"{root} was saved before the bad loss, so it is preserved in {kept}")
+                    backup_folder = backup.parents[len(relative_path.parts) - 1]
+                    self._rank.warn(f"{root} was saved before the bad loss, so it is preserved in {backup_folder}")
         except OSError as error:
             self._rank.warn(f"{root} was saved before the bad loss, and could not be preserved: {error}")
-        if doomed:
+        if doomed_paths:
             self._report(choice.step, choice.backups)
 
     def _report(self, step: int, files: Collection[Path]) -> None:

@@ -17,6 +17,7 @@ from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, missi
 from zrun.formats.script_saves.separate_saves import narrow
 
 _NEWEST: Final = 8
+"""How many of the newest saves are examined on disk."""
 _CHECKED_FILES: Final = 8
 """How many files of a finished save are checked. Every rank may be looking, and a save may have thousands of shards."""
 _FULL_SHARE: Final = 0.6
@@ -76,9 +77,14 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
     saves = [narrow(_without_extras(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
-    most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
-    usable = [save for save in usable if most is None or _contents(save) in (None, most)]
+
+    # Weights count for more than anything else that a save may hold.
+    fullest_contents = max(
+        filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None
+    )
+    usable = [save for save in usable if fullest_contents is None or _contents(save) in (None, fullest_contents)]
     usable = [save for save in usable if not OCCASIONAL.search(save.state_files[0].name)] or usable
+
     complete = [save for save in usable[:_NEWEST] if _is_complete(save, saves)]
     sizes = [_size(save) for save in complete]
     full = (save for save, size in zip(complete, sizes, strict=True) if size >= _FULL_SHARE * max(sizes))
@@ -89,10 +95,10 @@ def holds_less(save: Save, other: Save) -> bool:
     """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
     if not set(other.state_files).isdisjoint(save.state_files):
         return False  # it has replaced the other one
-    ours = _contents(save)
-    theirs = _contents(other)
-    if ours is not None and theirs is not None and ours != theirs:
-        return (ours & Holds.WEIGHTS, ours) < (theirs & Holds.WEIGHTS, theirs)
+    contents = _contents(save)
+    other_contents = _contents(other)
+    if contents is not None and other_contents is not None and contents != other_contents:
+        return (contents & Holds.WEIGHTS, contents) < (other_contents & Holds.WEIGHTS, other_contents)
     return bool(OCCASIONAL.search(save.state_files[0].name)) and not OCCASIONAL.search(other.state_files[0].name)
 
 
@@ -102,13 +108,13 @@ def is_export(save: Save) -> bool:
 
 
 def _contents(save: Save) -> Holds | None:
-    """None unless zrun has seen all of it."""
+    """Return the parts of the training state that the save holds, or None unless zrun has seen all of it."""
     files = save.state_files
     return reduce(or_, (save.holds[path] for path in files)) if save.holds.keys() >= set(files) else None
 
 
 def _size(save: Save) -> float:
-    """Copies of one file count once."""
+    """Estimate the bytes of a save from its first files. In a save of a few files, copies of one count once."""
     files = save.state_files
     sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
     return sum(set(sizes)) if len(files) <= 3 else sum(sizes) * len(files) / len(sizes)
@@ -119,18 +125,24 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
     tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
     folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
     file = _main_file(save)
-    made = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
-    shared = any(path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files)
-    own = bool(tags) or (made and not shared)
-    whole = own and (file is None or (len(list(folder.iterdir())) > 1 and not file_types.is_named_checkpoint(file)))
-    first = file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
+
+    is_save_folder = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
+    has_other_saves = any(
+        path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files
+    )
+    has_own_folder = bool(tags) or (is_save_folder and not has_other_saves)
+    passes_folder = has_own_folder and (
+        file is None or (len(list(folder.iterdir())) > 1 and not file_types.is_named_checkpoint(file))
+    )
+
+    main_file = file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
     return Checkpoint(
         attempt=save.id.attempt,
         step=save.id.step,
-        path=str(folder if whole else first),
+        path=str(folder if passes_folder else main_file),
         folder=str(folder),
         file=str(file) if file else None,
-        number=_number([folder.name, first.stem] if own else [first.stem], save.id.step),
+        number=_number([folder.name, main_file.stem] if has_own_folder else [main_file.stem], save.id.step),
         is_export=is_export(save),
     )
 
@@ -138,16 +150,21 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
 def _main_file(save: Save) -> Path | None:
     """Return a file that holds all that the save has of the training, unless each rank has written its own."""
     files = save.state_files
-    holds = save.holds if any(one & Holds.WEIGHTS for one in save.holds.values()) else {}
+    holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
     everything = reduce(or_, (holds.get(path, 0) for path in files))
-    whole = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
-    if not whole or len(set(map(pattern, whole))) < len(whole):
+    complete_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    if not complete_files or len(set(map(pattern, complete_files))) < len(complete_files):
         return None
-    return max(whole, key=lambda one: (file_types.is_named_checkpoint(one), bool(_WEIGHTS.search(one.name))))
+    return max(
+        complete_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name)))
+    )
 
 
 def _number(names: list[str], step: int) -> int | None:
-    """Scripts count from 0 or 1, or count epochs or batches."""
+    """Return the number by which the script knows the save of `step`, if its `names` make that clear.
+
+    Scripts count from 0 or 1, or count epochs or batches.
+    """
     numbers = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
     near = [number for of_name in numbers for number in of_name if abs(number - step) <= 1]
     first = next(filter(None, numbers), [])
@@ -173,7 +190,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
     loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
     moved = []
-    for path in [*(one for one in folders if one.parent not in folders), *loose]:
+    for path in [*(folder for folder in folders if folder.parent not in folders), *loose]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
         places = kept_files.places(preserved, name, path.parent)
         if path.exists() and not any(map(Path.exists, places)):

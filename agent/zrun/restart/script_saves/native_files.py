@@ -35,6 +35,7 @@ def install_dcp(patches: Patches, _rank: RankContext) -> None:
 
 
 def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[None, Any, None]:
+    """Observe a call of `dcp.async_save`, which runs at the `yield`, and tell the tracker when its save ends."""
     place = kwargs.get("checkpoint_id") or getattr(kwargs.get("storage_writer"), "path", None)
     folder = real_path(place)
     if not tracker.active or folder is None or "://" in str(place):
@@ -56,7 +57,7 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
 
 
 def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """`names` are the first two parameters: the value and the file."""
+    """Report a save, and carry it out. `names` are the first two parameters of `original`: the value and the file."""
     value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
     write = partial(original, *args, **kwargs)
     if isinstance(file, str | os.PathLike):
@@ -78,8 +79,11 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
         path = archive.path
     if path is None or path.suffix == ".distcp":  # those get one call per tensor
         return
-    trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
-    holds = file_types.contents_of(value, trained) if trained else None
+
+    trained_shapes = {
+        tuple(parameter.shape) for group in optimizer_steps_of(tracker.rank).optimized() for parameter in group
+    }
+    holds = file_types.contents_of(value, trained_shapes) if trained_shapes else None
     kind = file_types.kind_of_value(value, path)
     if archive is not None:
         holds = archive.add(holds)
@@ -88,6 +92,8 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
 
 
 def _reporting_reads(original: Any) -> type:
+    """Return a stand-in for safetensors' `safe_open` that reports each file as read."""
+
     @dynamo.hidden
     def report(filename: Any) -> None:
         if isinstance(filename, str | os.PathLike):

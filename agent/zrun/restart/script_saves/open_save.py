@@ -49,6 +49,7 @@ class OpenSave:
             self._close()
 
     def poll(self, at_boundary: bool) -> None:
+        """Lower the flag if the save has been quiet for long enough. Only the watcher thread reads /proc."""
         if (counters := self._counters) is None:
             return
         now = time.monotonic()
@@ -58,6 +59,7 @@ class OpenSave:
             if written - self._bytes >= _PROGRESS_BYTES:
                 self._active_at = now
             self._bytes = written
+
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
         has_all_files = 0 < self._files_before <= self._files and self._rank.phase()[0] is not Phase.SAVE

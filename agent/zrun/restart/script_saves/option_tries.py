@@ -27,21 +27,25 @@ class Try(NamedTuple):
     value: int
     """An index into the candidates."""
     last: bool
+    """This try is the last of its round."""
 
 
 def next_try(outcomes: Iterable[TryOutcome], count: int) -> Try:
-    """`outcomes` are those of the earlier attempts, oldest first, and `count` is the number of candidates."""
-    first = 0
-    tried = 0
-    died = False
+    """Return this attempt's try.
+
+    `outcomes` are those of the earlier attempts, oldest first, and `count` is the number of candidates.
+    """
+    round_start = 0
+    failed_tries = 0
+    has_died_once = False
     for outcome in outcomes:
         if outcome is TryOutcome.TRAINED:
-            first = first + tried
-            tried = 0
-            died = False
-        elif outcome is TryOutcome.REFUSED or (outcome is TryOutcome.DIED and died):
-            tried = (tried + 1) % (count + 1)
-            died = False
+            round_start = round_start + failed_tries
+            failed_tries = 0
+            has_died_once = False
+        elif outcome is TryOutcome.REFUSED or (outcome is TryOutcome.DIED and has_died_once):
+            failed_tries = (failed_tries + 1) % (count + 1)
+            has_died_once = False
         else:
-            died |= outcome is TryOutcome.DIED
-    return Try((first + tried) % count, last=tried == count)
+            has_died_once |= outcome is TryOutcome.DIED
+    return Try((round_start + failed_tries) % count, last=failed_tries == count)

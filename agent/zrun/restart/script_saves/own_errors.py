@@ -18,7 +18,10 @@ RAISED: Final = "raised"
 
 
 def record(ledger: Ledger, error: BaseException, untracked: Callable[[], AbstractContextManager[None]]) -> None:
-    """Wait for the write only while the storage answers, because the error is not reported yet."""
+    """Note the error in the ledger.
+
+    Wait for the write only while the storage answers, because the error is not reported yet.
+    """
     digest = digest_of(error)
 
     def write() -> None:

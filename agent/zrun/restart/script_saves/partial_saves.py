@@ -1,4 +1,4 @@
-"""Keeps a part of an extra save from passing for a checkpoint, where its folder cannot be renamed.
+"""Keeps an incomplete extra save from being taken for a checkpoint, on storage that cannot rename a folder.
 
 Such a save gets its name, and loses it, file by file. For that time, a manifest of its files lies in a hidden folder
 that the ledger names. Whoever finds a manifest there removes the save, if it is a part of those files and nothing else.
@@ -53,6 +53,7 @@ def remove_partial(scratch: Path) -> Path | None:
 
 
 def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
+    """Return whether `path` has only files of the manifest's `sizes`, some of which are missing or cut off."""
     present = _sizes_of(path)
     if present == sizes or not present.keys() <= sizes.keys():
         return False
@@ -61,6 +62,7 @@ def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
 
 
 def _is_cut_off_copy(copy: Path, original: Path) -> bool:
+    """Return whether the last bytes of `copy` are those that `original` has at the same offset."""
     start = max(0, copy.stat().st_size - _COMPARED_BYTES)
     with copy.open("rb") as copy_file, original.open("rb") as original_file:
         copy_file.seek(start)
@@ -69,4 +71,5 @@ def _is_cut_off_copy(copy: Path, original: Path) -> bool:
 
 
 def _sizes_of(save: Path) -> dict[str, int]:
+    """Return the size of each file by its relative name. Folders, whose facts are empty, are left out."""
     return {name: facts[0] for name, facts in take_inventory(save).items() if facts}

@@ -10,7 +10,7 @@ from zrun.restart.script_saves import hooks, latest
 from zrun.watch.rank.context import RankContext
 
 _WAIT: Final = timedelta(days=1)
-"""The watchdog's setup limit applies first."""
+"""How long a rank waits for the others. The watchdog's setup limit applies first."""
 
 
 def extra_arguments(rank: RankContext) -> list[str]:
@@ -22,12 +22,14 @@ def extra_arguments(rank: RankContext) -> list[str]:
         rank.warn("restart.args are not applied, because checkpoint.resume is never; remove one of the two")
     if settings.resume == "never" or rank.attempt < 2:
         return []
+
     env.put(env.RESTART_ARGS_DECIDED, "1")
     if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
         return []
     arguments = _on_this_node(rank)
     if int(env.of_rank("GROUP_WORLD_SIZE") or 1) > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
+
     if rank.rank == 0 and arguments:
         rank.say(f"restarting with {shlex.join(arguments)}")
     elif rank.rank == 0 and tracker is not None and tracker.handover.has_mixed_saves:
@@ -38,6 +40,7 @@ def extra_arguments(rank: RankContext) -> list[str]:
 
 
 def _on_this_node(rank: RankContext) -> list[str]:
+    """Return `restart.args` with its placeholders filled in, or nothing if this node sees no checkpoint for it."""
     words = list(rank.settings.restart_args)
     tracker = hooks.current()
     names_checkpoint = any(map(latest.PLACEHOLDER.search, words))
@@ -66,6 +69,8 @@ def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str
         store.set(key, json.dumps(arguments))
     elif arguments:
         store.compare_set(key, "", json.dumps(arguments))
+
+    # The last rank to arrive releases the others.
     if store.add(f"zrun/{topic}/ranks", 1) == rank.world_size:
         store.set(f"zrun/{topic}/done", "1")
     store.wait([f"zrun/{topic}/done"])

@@ -46,46 +46,54 @@ class _Filler:
         self._handover = handover
         self._may_fill = rank.settings.resume != "never"
         self._left_over: list[str] | None = None
+        """The words that the previous parser has not recognized, and that the script may give to another one."""
         self._depth = 0
+        """How many parsers of the command line are running. That of a subcommand runs inside its parent."""
 
     def parse(self, original: Callable[..., Any], parser: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
-        given = list(words)
-        ours = bool(self._depth) or given in (sys.argv[1:], self._left_over) or _is_part(given, sys.argv[1:])
-        self._depth += ours
+        """Stand in for argparse's `_parse_known_args`: parse as always, and then fill in the option if that is due."""
+        command_line = list(words)
+        is_scripts_parser = (
+            bool(self._depth) or command_line in (sys.argv[1:], self._left_over) or _is_part(command_line, sys.argv[1:])
+        )
+        self._depth += is_scripts_parser
         try:
-            result = original(parser, words, *args, **kwargs)
+            parse_result = original(parser, words, *args, **kwargs)
         finally:
-            self._depth -= ours
-        if ours and (tracker := hooks.current()) is not None and not self._guard.disabled:
+            self._depth -= is_scripts_parser
+
+        if is_scripts_parser and (tracker := hooks.current()) is not None and not self._guard.disabled:
             with self._guard, tracker.paused():
-                namespace = result[0]
-                self._left_over = list(result[1])
-                action = self._find(parser, namespace, given)
+                namespace = parse_result[0]
+                self._left_over = list(parse_result[1])
+                action = self._find(parser, namespace, command_line)
                 if action is not None and self._may_fill and tracker.resumption.awaits_read:
                     self._fill(parser, namespace, action, tracker.earlier)
-        return result
+        return parse_result
 
-    def _find(self, parser: Any, namespace: Any, given: list[str]) -> argparse.Action | None:
+    def _find(self, parser: Any, namespace: Any, command_line: list[str]) -> argparse.Action | None:
         """Return the option that zrun may fill in, and tell the handover what the parser has."""
         handover = self._handover
-        action = find_option(parser, namespace, given)
+        action = find_option(parser, namespace, command_line)
         if action is not None:
             name = _spelling(action)
             handover.suggestion = name if action.nargs == 0 else f"{name} {_switch_on(action) or _placeholder(action)}"
             if values_for(action, _ANY_CHECKPOINT):
                 handover.option = Option(name, is_set=False)
         elif handover.passed is None:
-            for named in _resume_options(parser):
-                if not _is_unset(named, namespace):
-                    handover.option = Option(_spelling(named), is_set=True)
+            for option in _resume_options(parser):
+                if not _is_unset(option, namespace):
+                    handover.option = Option(_spelling(option), is_set=True)
         return action
 
     def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved: Iterable[Path]) -> None:
+        """Give the option this attempt's candidate value, or the next one that argparse accepts."""
         if (checkpoint := self._handover.checkpoint_for_option()) is None:
             return
         start = _starting_point(action, namespace)
         if start is not None and any(path.is_relative_to(start) for path in saved):
             return  # the script finds this job's saves there, or the user has chosen one
+
         option = _spelling(action)
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
         if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
@@ -106,26 +114,32 @@ def _starting_point(action: argparse.Action, namespace: Any) -> Path | None:
 
 
 def _is_part(words: list[str], command_line: list[str]) -> bool:
+    """Return whether all `words` are on the command line, in this order. Each `in` consumes the iterator."""
     rest = iter(command_line)
     return bool(words) and all(word in rest for word in words)
 
 
-def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence[str]) -> argparse.Action | None:
+def find_option(parser: argparse.ArgumentParser, namespace: Any, command_line: Sequence[str]) -> argparse.Action | None:
     """Return the parser's only resume option, if the user has left it unset or given it a starting point."""
     options = [action for action in parser._actions if action.option_strings]  # noqa: SLF001 - no public list
-    found = _resume_options(parser)
-    if len(found) != 1:
+    resume_options = _resume_options(parser)
+    if len(resume_options) != 1:
         return None
-    action = found[0]
-    words = [word.partition("=")[0] for word in given if word.startswith("-") and word.strip("-")]
-    negations = [one for one in options if resume_names.USUAL.fullmatch(_name(one).removeprefix("no_"))]
-    related = [one for one in options if one.dest == action.dest or one in negations]
-    exact = {name for one in options for name in one.option_strings}
-    names = [name for one in related for name in one.option_strings]
-    mentioned = any(name == word or (word not in exact and name.startswith(word)) for name in names for word in words)
+    action = resume_options[0]
+
+    # The user may have turned the option off, also by another name or by an abbreviation.
+    words = [word.partition("=")[0] for word in command_line if word.startswith("-") and word.strip("-")]
+    negations = [option for option in options if resume_names.USUAL.fullmatch(_name(option).removeprefix("no_"))]
+    related = [option for option in options if option.dest == action.dest or option in negations]
+    all_names = {name for option in options for name in option.option_strings}
+    names = [name for option in related for name in option.option_strings]
+    is_mentioned = any(
+        name == word or (word not in all_names and name.startswith(word)) for name in names for word in words
+    )
+
     groups = parser._mutually_exclusive_groups  # noqa: SLF001 - as above
-    exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
-    is_free = _is_unset(action, namespace) and not mentioned and not exclusive
+    is_exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
+    is_free = _is_unset(action, namespace) and not is_mentioned and not is_exclusive
     return action if is_free or _starting_point(action, namespace) else None
 
 
@@ -138,10 +152,10 @@ def _resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
         and (action.nargs != 0 or action.const is not False)
         and not _OTHER_MEANING.search(_help(action))
     ]
-    usual = [one for one in options if resume_names.USUAL.fullmatch(_name(one))]
-    rarer = [one for one in options if resume_names.RARER.fullmatch(_name(one))]
-    vague = [one for one in options if resume_names.VAGUE.fullmatch(_name(one))]
-    return usual or rarer or [one for one in vague if _RESUMES.search(_help(one))]
+    usual = [option for option in options if resume_names.USUAL.fullmatch(_name(option))]
+    rarer = [option for option in options if resume_names.RARER.fullmatch(_name(option))]
+    vague = [option for option in options if resume_names.VAGUE.fullmatch(_name(option))]
+    return usual or rarer or [option for option in vague if _RESUMES.search(_help(option))]
 
 
 def _is_unset(action: argparse.Action, namespace: Any) -> bool:
@@ -168,7 +182,7 @@ def _switch_on(action: argparse.Action) -> str | None:
 def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder: bool = False) -> list[list[str]]:
     """Return what may follow the option on a command line, the most likely first."""
     name = _name(action)
-    text = _help(action)
+    help_text = _help(action)
     if action.nargs == 0:
         return [[]]
     if (switch := _switch_on(action)) is not None:
@@ -177,28 +191,33 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
         return [[str(choice)] for choice in action.choices if str(choice) in _KEYWORDS]
     if action.nargs not in (None, "?", 1) or "epoch" in name:  # the saved epoch, or the next one
         return []
+
     if _placeholder(action) == "{step}":
-        named = re.search(r"step|iter", f"{name} {text}")
-        return [[str(checkpoint.number)]] if named and checkpoint.number is not None else []
-    keywords = _KEYWORD.findall(text)[:1]
+        counts_steps = re.search(r"step|iter", f"{name} {help_text}")
+        return [[str(checkpoint.number)]] if counts_steps and checkpoint.number is not None else []
+    keywords = _KEYWORD.findall(help_text)[:1]
     may_be_switch = isinstance(action.default, bool) and not keywords
-    takes_path = action.type in (None, str, Path) or "path" in text
+    takes_path = action.type in (None, str, Path) or "path" in help_text
     if action.type is bool or (may_be_switch and not takes_path):
         return [["True"]]
-    first = checkpoint.folder if wants_folder or _FOLDER.search(name) else checkpoint.path
-    bare = "" if action.nargs == "?" and action.const else None
-    last = keywords or ["True" if may_be_switch else "latest"]
-    words = dict.fromkeys([first, checkpoint.file, bare, *keywords, checkpoint.folder, *last])
+
+    # Below, "" stands for the option without a value, and None for a candidate that does not apply.
+    likeliest_path = checkpoint.folder if wants_folder or _FOLDER.search(name) else checkpoint.path
+    without_value = "" if action.nargs == "?" and action.const else None
+    last_resorts = keywords or ["True" if may_be_switch else "latest"]
+    words = dict.fromkeys([likeliest_path, checkpoint.file, without_value, *keywords, checkpoint.folder, *last_resorts])
     return [[word] if word else [] for word in words if word is not None]
 
 
 def _placeholder(action: argparse.Action) -> str:
+    """Return the placeholder of `restart.args` that seems to suit the option."""
     if action.type is int or re.search(r"step|iter|epoch", _name(action)):
         return "{step}"
     return "{dir}" if _FOLDER.search(_name(action)) else "{checkpoint}"
 
 
 def _spelling(action: argparse.Action) -> str:
+    """Return the option's longest name, preferring one that is no negation such as `--no-resume`."""
     return max(action.option_strings, key=lambda name: ("-no" not in name[:4], len(name)))
 
 

@@ -42,13 +42,13 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
         write = failed_writes.examine(with_causes(error), target)  # also for the error report
         if write is None:
             return False
-        concerned = [holder for holder in holders if _is_concerned(holder.directory, write)]
+        affected_holders = [holder for holder in holders if _is_concerned(holder.directory, write)]
         if write.is_full or write.file is None:
-            for holder in concerned:
+            for holder in affected_holders:
                 holder.free()
-        elif concerned and target is not None:  # another rank may have made room just before the probe
+        elif affected_holders and target is not None:  # another rank may have made room just before the probe
             rank.warn(f"writing {write.file} has failed although its disk has room, so zrun calls the save once more")
-        return bool(concerned)
+        return bool(affected_holders)
     return False
 
 

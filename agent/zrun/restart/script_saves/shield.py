@@ -1,4 +1,8 @@
-"""Protects the checkpoints of a program that decides by itself where an extra save goes, and what it deletes."""
+"""Protects the checkpoints of a program that decides by itself where an extra save goes, and what it deletes.
+
+A save that zrun *forces* through a user's adapter runs the program's own code, which may rotate out a checkpoint that
+would otherwise have stayed. zrun cannot prevent that, so it keeps such files and puts them back.
+"""
 
 import hashlib
 import os
@@ -81,7 +85,10 @@ class Shield:
                 self._hold(path, kept_files.move)
 
     def _shield(self, event: FileEvent) -> None:
-        """A file that is about to be overwritten moves out of the way, so the program writes a new one."""
+        """Hold what a forced save is about to destroy, and note what it creates.
+
+        A file that is about to be overwritten moves out of the way, so the program writes a new one.
+        """
         if event.operation is Operation.MAKE_FOLDER and not os.path.lexists(event.path):
             self._created.append(event.path)
         for path, _ in event.changes():
@@ -99,12 +106,16 @@ class Shield:
         return _may_be_checkpoint(path) and path.lstat().st_mtime < self._began_at
 
     def _hold(self, path: Path, means: kept_files.Means) -> None:
-        """A path that cannot be held goes unprotected."""
+        """Move or link `path` to the run directory, or else to a hidden folder nearby.
+
+        A path that cannot be held goes unprotected.
+        """
         name = hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
         folders = (
             Path(env.get(env.RUN_DIR), kept_files.STORE, f"held-{self._extras.rank.attempt}-{name}"),
             self._extras.scratch_in(path.parent.parent, f"held-{name}"),
         )
+
         for folder in folders:
             try:
                 folder.mkdir(parents=True)
@@ -112,6 +123,7 @@ class Shield:
                 return  # another rank holds it
             except OSError:
                 continue
+
             place = folder / path.name
             if self._forced or place not in _noted:
                 self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
@@ -130,8 +142,8 @@ class Shield:
                 if path not in self._renamed and not os.path.lexists(path):
                     _put_back(place, path)
                 elif path in self._kept:
-                    what = f"the program has saved {path} again. The earlier one has been changed by someone"
-                    self._extras.rank.warn(f"{what}, and is kept as {place}")
+                    situation = f"the program has saved {path} again. The earlier one has been changed by someone"
+                    self._extras.rank.warn(f"{situation}, and is kept as {place}")
                     continue
                 _remove_place(place)
 
@@ -188,6 +200,7 @@ def without_undone(entries: list[Entry]) -> list[Entry]:
 
 
 def _undone(entries: list[Entry]) -> set[tuple[int, int]]:
+    """Return the attempt and the step of each forced save that has held files and has not succeeded."""
     begun = {_save_of(entry) for entry in entries if entry["event"] == _HELD and entry["forced"]}
     return begun - {_save_of(entry) for entry in entries if entry["event"] == _RELEASED}
 
@@ -201,7 +214,10 @@ def _may_be_checkpoint(path: Path) -> bool:
 
 
 def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
-    """What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank."""
+    """Move the held file from `place` back to `path`.
+
+    What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank.
+    """
     replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
     replaced.mkdir()
     place.lstat()

@@ -33,12 +33,14 @@ class Staging:
         """For the hooks around the program's save, whose work needs the files under their final name."""
 
     def obstacle(self) -> str:
+        """Return why the save cannot go to its target, or "" if it can."""
         if os.path.lexists(self.target) and self._extras.find_reason_to_keep(self.target):
             return f"{self.target} exists already, and zrun overwrites no checkpoint"
         return ""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
+        """Surround the program's save, so that the tracker records its files under their final names."""
         if leads_node():
             self._extras.note_scratch(self.folder)
         _current[:] = [self]
@@ -48,7 +50,7 @@ class Staging:
             _current.clear()
 
     def publish(self, step: int, *, requested: bool, **facts: Any) -> None:
-        """Raises OSError."""
+        """Sync the save, record it, and give it its final name. Raises OSError."""
         if not os.path.lexists(self.path):
             raise FileNotFoundError(f"the program has written nothing to {self.path}")
         with self._extras.untracked():
@@ -59,6 +61,7 @@ class Staging:
                 self._extras.rank.say(f"replacing {self.target}, which an earlier attempt saved at zrun's request")
             elif self.target.is_dir():
                 self._take_in_strays()
+
             _sync(self.path)
             self._extras.record(self.target, step, requested=requested, files=self.path, **facts)
             if not moves.try_rename(self.path, self.target):

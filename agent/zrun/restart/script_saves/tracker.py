@@ -49,7 +49,7 @@ class FinishedSaves:
 
     count: int = 0
     last_at: float = 0.0
-    """A monotonic time."""
+    """The monotonic time at which the last one was seen to be finished."""
     interval_s: float = 0.0
 
 
@@ -69,6 +69,7 @@ class Tracker:
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._written: dict[Path, SaveId | None] = {}
+        """The files that this process has saved, each with its save if the weights in it are known."""
         self._logged: set[Path] = set()
         self._original_paths: dict[Path, Path] = {}
         """The first paths of renamed files.
@@ -110,6 +111,7 @@ class Tracker:
         self._saved_after: set[int] = set()
         """The steps after which this rank has written something, until it has completed another one."""
         self._state_folder: Path | None = None
+        """The folder of the save in progress. Other files that appear there may belong to it."""
 
     @property
     def active(self) -> bool:
@@ -135,6 +137,7 @@ class Tracker:
             )
 
     def _has_loaded(self) -> bool | None:
+        """Return whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         resumption = self.resumption
         if resumption.may_warm_up or self._training.uses_session:  # a Session reports its own resume
             return None
@@ -167,10 +170,13 @@ class Tracker:
         return any(path.is_relative_to(directory / CONTROL) for directory in self.ignored)
 
     def _make_folder(self, path: Path) -> None:
-        """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
-        likely = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
+        """Record a new folder that is named like a save.
+
+        A save may be cut off before its first file, and a script may take its empty directory for a checkpoint.
+        """
+        is_named_like_save = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
         is_new = self.resumption.stepped and self._is_tracked(path) and not path.exists()
-        if likely and is_new and not file_types.is_temporary(path):
+        if is_named_like_save and is_new and not file_types.is_temporary(path):
             self._append_part("made", path)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
@@ -182,7 +188,10 @@ class Tracker:
         self._record(path, kind or (previous.kind if previous else kind), known=previous is not None, holds=holds)
 
     def _opens_metrics(self, event: FileEvent) -> None:
-        """A file that the script reads back is its input, or else the script keeps the old rows itself."""
+        """Record a metrics file that the script writes, so that a restart preserves it, unless it is read back.
+
+        A file that the script reads back is its input, or else the script keeps the old rows itself.
+        """
         path = event.path
         writes = event.flags & (os.O_TRUNC | os.O_APPEND)
         if not writes and (path in self._logged or (path in self.earlier and not self.earlier[path].kind)):
@@ -199,21 +208,22 @@ class Tracker:
             self._make_folder(staging.final_name(target))
         self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
+
         for file in files_of(source):
             path = staging.final_name(file)
-            moved = staging.final_name(target / file.relative_to(source))
+            new_path = staging.final_name(target / file.relative_to(source))
             if path in self.earlier:
-                self.earlier[moved] = self.earlier.pop(path)
-                self._original_paths[moved] = self._original_paths.pop(path, path)
+                self.earlier[new_path] = self.earlier.pop(path)
+                self._original_paths[new_path] = self._original_paths.pop(path, path)
                 if path in self._checkpoints:
-                    self._checkpoints[moved] = self._checkpoints.pop(path)
+                    self._checkpoints[new_path] = self._checkpoints.pop(path)
             elif path in self._written:
-                self._written[moved] = self._written.pop(path)
+                self._written[new_path] = self._written.pop(path)
             else:  # written under a temporary name, or by another rank
-                self._record(moved, file_types.kind_of_name(moved), known=known)
+                self._record(new_path, file_types.kind_of_name(new_path), known=known)
                 continue
             self.ledger.append(
-                "moved", path=str(path), target=str(moved), step=self._step_of(moved), new=not moved.exists()
+                "moved", path=str(path), target=str(new_path), step=self._step_of(new_path), new=not new_path.exists()
             )
 
     def _remove(self, root: Path) -> None:
@@ -240,16 +250,18 @@ class Tracker:
         return True
 
     def _record(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
+        """Enter a file in the ledger if it is part of a save. It is `known` if an earlier attempt has saved it too."""
         if not self._is_tracked(path):
             return
         if not kind and path.parent == self._state_folder and file_types.may_accompany(path):
             kind = Kind.AUXILIARY
-        trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
-        if kind and (trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))):
+
+        has_trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
+        if kind and (has_trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))):
             in_flight = self._find_async_save(path)
             self._written[path] = save = in_flight.id if in_flight else self._current_save()
             new = not path.exists()
-            self._append_part("written", path, kind=kind, setup=not trained, save=save, new=new, holds=holds)
+            self._append_part("written", path, kind=kind, setup=not has_trained, save=save, new=new, holds=holds)
             if in_flight is not None:
                 in_flight.has_files = True
             elif save is not None and self.resumption.stepped and kind is Kind.STATE:
@@ -283,12 +295,16 @@ class Tracker:
         self.ledger.append(event, path=str(path), step=step, **fields)
 
     def before_update(self, _optimizer: object) -> None:
-        """A rank that has completed another step has finished its save, and so have those that it trains with."""
+        """End the set-up, follow a warm-up, and record which saves the training has continued from.
+
+        A rank that has completed another step has finished its save, and so have those that it trains with.
+        """
         if not self.output.is_over:
             self.set_up_passed()
         if self.resumption.needs_updates and self.active:
             with self.guard, self.paused():
                 self.resumption.before_update()
+
         if not self._saved_after:
             return
         self._state_folder = None
@@ -369,7 +385,10 @@ class Tracker:
             self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)
 
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
-        """`root` is the file or directory that the operation destroys."""
+        """Preserve an earlier file that is about to be lost, unless it is of a save and the script has resumed.
+
+        `root` is the file or directory that the operation destroys.
+        """
         if path in self._checkpoints:
             self.resumption.before_save()
         file = self.earlier.pop(path, None)

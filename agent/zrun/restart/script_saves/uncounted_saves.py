@@ -9,7 +9,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _WRITTEN: Final = "written-uncounted"
-"""A ledger event."""
+"""A ledger event: the script has written `path` after a backward pass, and before any counted step."""
 _MAX_FILES: Final = 1000
 
 
@@ -26,7 +26,7 @@ class UncountedSaves:
         self._training = training_of(rank)
         self._earlier = {entry["path"] for entry in entries if entry["event"] == _WRITTEN}
         self._names = set(map(os.path.basename, self._earlier))
-        """These spare most reads the resolving of their path."""
+        """The names of those files. Most reads have another name, so their paths need not be resolved."""
         self._written: set[str] = set()
 
     def on_event(self, event: FileEvent) -> None:

@@ -29,7 +29,7 @@ class DigestComparison:
 
     equal: list[str] = field(default_factory=list)
     different: dict[str, str] = field(default_factory=dict)
-    """With the name of the live tensor."""
+    """Maps the recorded name of each tensor that differs to the name of the live one."""
     missing: list[str] = field(default_factory=list)
     """There is no tensor of that name and shape, as after a change of the sharding."""
 
@@ -41,10 +41,11 @@ def take(tensors: Mapping[str, Any], limit: int | None = MAX_TENSORS) -> Digest:
     import torch
 
     groups: dict[object, dict[str, Any]] = defaultdict(dict)
-    every = math.ceil(len(tensors) / limit) if limit else 1
-    for name, tensor in list(tensors.items())[::every]:
+    stride = math.ceil(len(tensors) / limit) if limit else 1
+    for name, tensor in list(tensors.items())[::stride]:
         if (local := readable_part(tensor)) is not None:
             groups[local.device, local.dtype][name] = local
+
     digest: Digest = {}
     for group in groups.values():
         device = next(iter(group.values())).device
@@ -74,6 +75,7 @@ def readable_part(tensor: Any) -> Any:
 
 
 def _encode(values: list[float]) -> str:
+    """Return the values as float32 in hexadecimal. Every NaN gets the same bits, so that they compare equal."""
     return struct.pack(f"<{len(values)}f", *(math.nan if math.isnan(value) else value for value in values)).hex()
 
 
@@ -88,27 +90,34 @@ def _accepted(entry: str) -> set[str]:
 
 def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComparison:
     """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
-    result = DigestComparison()
-    anywhere = set() if named else set(live.values())
+    comparison = DigestComparison()
+    entries_at_any_position = set() if named else set(live.values())
     unmatched: list[str] = []
-    expected = set(recorded.values())
+    expected_entries = set(recorded.values())
+
     for name, entry in recorded.items():
         accepted = {entry} if live.get(name) == entry else _accepted(entry)
         if (now := live.get(name)) is not None and now not in accepted and entry in _accepted(now):
             accepted.add(now)  # FSDP had exposed its 16-bit copy at the save
-        expected |= accepted
-        (result.equal if live.get(name) in accepted or not accepted.isdisjoint(anywhere) else unmatched).append(name)
-    spare: dict[str, list[str]] = defaultdict(list)
+        expected_entries |= accepted
+        (
+            comparison.equal
+            if live.get(name) in accepted or not accepted.isdisjoint(entries_at_any_position)
+            else unmatched
+        ).append(name)
+
+    # An unmatched tensor differs only if a live one of the same shape can be its counterpart.
+    live_names_by_shape: dict[str, list[str]] = defaultdict(list)
     for name, entry in live.items():
-        if named or entry not in expected:
-            spare[_shape(entry)].append(name)
+        if named or entry not in expected_entries:
+            live_names_by_shape[_shape(entry)].append(name)
     for name in unmatched:
-        alike = spare[_shape(recorded[name])]
-        if name in alike or (alike and not named):
-            result.different[name] = alike.pop(alike.index(name) if name in alike else 0)
+        same_shape = live_names_by_shape[_shape(recorded[name])]
+        if name in same_shape or (same_shape and not named):
+            comparison.different[name] = same_shape.pop(same_shape.index(name) if name in same_shape else 0)
         else:
-            result.missing.append(name)
-    return result
+            comparison.missing.append(name)
+    return comparison
 
 
 def _shape(entry: str) -> str:

@@ -1,4 +1,8 @@
-"""Finds the models, optimizers and tensors of a script that has not handed them to zrun. Does not import torch."""
+"""Finds the models, optimizers and tensors of a script that has not handed them to zrun. Does not import torch.
+
+An *engine* is a wrapper, such as DeepSpeed's, that keeps weights or optimizer state in a layout of its own. zrun reads
+it through an *adapter*.
+"""
 
 import gc
 import sys
@@ -13,18 +17,18 @@ def optimizers() -> list[Any]:
 
 def models() -> list[Any]:
     """Return the modules that are not part of another one. It is slow."""
-    modules = [one for one in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(one)]
+    modules = [module for module in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(module)]
     children = {id(child) for module in modules for child in module.children()}
     return [module for module in modules if id(module) not in children]
 
 
 def _instances(kind: type) -> list[Any]:
-    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+    return [instance for instance in gc.get_objects() if issubclass(type(instance), kind)]
 
 
-def optimized(of: Iterable[Any]) -> dict[str, Any]:
+def optimized(source_optimizers: Iterable[Any]) -> dict[str, Any]:
     """Return the tensors that these optimizers update, by position."""
-    groups = (group for optimizer in list(of) for group in getattr(optimizer, "param_groups", ()))
+    groups = (group for optimizer in list(source_optimizers) for group in getattr(optimizer, "param_groups", ()))
     tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}
     return {str(position): tensor for position, tensor in enumerate(tensors.values())}
 
@@ -76,6 +80,6 @@ def local_part(tensor: Any) -> Any:
 
 def has_storage(tensor: Any) -> bool:
     """Return whether a strided tensor can be read. FSDP frees the storages of some."""
-    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    needed = (tensor.storage_offset() + last + 1) * tensor.element_size()
-    return not tensor.numel() or tensor.untyped_storage().nbytes() >= needed
+    last_offset = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    needed_bytes = (tensor.storage_offset() + last_offset + 1) * tensor.element_size()
+    return not tensor.numel() or tensor.untyped_storage().nbytes() >= needed_bytes

@@ -1,4 +1,7 @@
-"""Measures a step just before its update, without making the host wait for the device."""
+"""Measures a step just before its update, without making the host wait for the device.
+
+The verifier records these values for the steps after a save, and compares them when a restart repeats those steps.
+"""
 
 import random
 from typing import Any, Final
@@ -55,10 +58,11 @@ def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
 
 
 def _choose(tensors: list[Any]) -> dict[str, Any]:
-    filled = [tensor for tensor in tensors if live_objects.local_part(tensor).numel()]
+    """Return a few evenly spaced tensors, each named after its position and its local shape."""
+    nonempty = [tensor for tensor in tensors if live_objects.local_part(tensor).numel()]
     return {
-        f"{index} of {len(filled)} {tuple(live_objects.local_part(filled[index]).shape)}": filled[index]
-        for index in range(0, len(filled), len(filled) // _SAMPLED_OF_STATE + 1)
+        f"{index} of {len(nonempty)} {tuple(live_objects.local_part(nonempty[index]).shape)}": nonempty[index]
+        for index in range(0, len(nonempty), len(nonempty) // _SAMPLED_OF_STATE + 1)
     }
 
 
@@ -80,8 +84,14 @@ def measure_draws_and_loss() -> dict[Part, dict[str, Any]]:
 def measure_rates_and_weights(optimizer: Any) -> dict[Part, dict[str, Any]]:
     """Return the sum of the learning rates, and that of a sample of the weights' magnitudes."""
     groups = optimizer.param_groups
-    parameters = [local_of(one.detach()) for group in groups for one in group["params"]]
-    dense = [one for one in parameters[:: len(parameters) // _SAMPLED_PARAMETERS + 1] if digests.is_dense(one)]
-    sums = [digests.sample_of(one).abs().float().sum() for one in dense if one.device == dense[0].device]
+    parameters = [local_of(parameter.detach()) for group in groups for parameter in group["params"]]
+    dense = [
+        parameter
+        for parameter in parameters[:: len(parameters) // _SAMPLED_PARAMETERS + 1]
+        if digests.is_dense(parameter)
+    ]
+    sums = [
+        digests.sample_of(parameter).abs().float().sum() for parameter in dense if parameter.device == dense[0].device
+    ]
     rates = [group["lr"] for group in groups if group.get("lr") is not None]
     return {Part.RATES: {"sum": sum(rates, 0.0)}, Part.WEIGHTS: {"sum": torch.stack(sums).sum()} if sums else {}}

@@ -26,7 +26,7 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
     tensors = sorted(_state_tensors(optimizers), key=lambda tensor: tensor.ndim)
     tensors += [master for optimizer in optimizers for master in live_objects.master_weights(optimizer)]
 
-    # The name of an outermost optimizer is its index. That of a wrapped one has the attribute that holds it.
+    # A name ends in an index if its optimizer is an outermost one, or is in the list or dict of a wrapper.
     groups = [
         getattr(optimizer, "param_groups", ())
         for name, optimizer in _with_nested(optimizers).items()

@@ -38,6 +38,7 @@ class OriginFinder:
                 self._reads.append(event.path)
 
     def compare_with(self, save: saves.Save) -> None:
+        """Set `path` to the last file that the set-up has read and that is named like a file of `save`."""
         patterns = set(map(saves.pattern, save.state_files))
         for path in self._reads:
             if saves.pattern(path) in patterns:

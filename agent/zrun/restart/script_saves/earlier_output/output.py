@@ -1,4 +1,8 @@
-"""One rank's part in trying a set-up again with the job's output folder renamed."""
+"""One rank's part in trying a set-up again with the job's output folder renamed.
+
+Many scripts refuse to start if their output folder exists, which it does after a restart. zrun then *sets the folder
+aside*: it renames it for the next attempt's set-up, and moves its files back before the training.
+"""
 
 import os
 import sys
@@ -41,7 +45,7 @@ It may have the `arguments` that zrun had filled in, and the digest of the `erro
 _PASSED: Final = frozenset({"stepped", "session", "training"})
 """The ledger events that show a set-up to have passed."""
 _MAX_CREATED: Final = 1000
-"""Per process. As many again are recorded outside the folders that it has created."""
+"""The most new paths that a process records. As many again are recorded outside the folders that it has created."""
 
 
 class ScriptProgress(Protocol):
@@ -68,13 +72,16 @@ class EarlierOutput:
         self._entries = entries
         self._handover = handover
         self._checkpoints = checkpoints
-        self._failures = [one for one in entries if one["event"] == _FAILED and one["attempt"] == rank.attempt - 1]
+
+        self._failures = [
+            entry for entry in entries if entry["event"] == _FAILED and entry["attempt"] == rank.attempt - 1
+        ]
         proposed = [
-            RetryState(RetryStage(one["stage"]), frozenset(map(Path, one["folders"]))) for one in self._failures
+            RetryState(RetryStage(entry["stage"]), frozenset(map(Path, entry["folders"]))) for entry in self._failures
         ]
         self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
         self._places = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
-        """Of the folders that are aside."""
+        """Maps each folder that is set aside to its temporary path."""
         self._created: set[Path] = set()
         self.is_over = False
         """The set-up has passed or failed."""
@@ -118,6 +125,7 @@ class EarlierOutput:
                 self._put_back(place, folder, lambda _: False)
 
     def set_aside(self) -> None:
+        """Rename this attempt's folders, and point the checkpoint that the script will get to its new place."""
         for folder, place in self._places.items():
             try:
                 if output_folders.set_aside(folder, self._ledger):
@@ -126,18 +134,22 @@ class EarlierOutput:
                         "this job's earlier attempts in it. The files move back when training resumes"
                     )
             except OSError as error:
-                what = f"zrun cannot rename {folder} for the script's set-up: {error}"
+                problem = f"zrun cannot rename {folder} for the script's set-up: {error}"
                 if find_outage_of(error) is not None:  # another refusal would count as proof that no rename helps
-                    raise UnreadableError(what) from None
-                self._rank.warn(what)
-        given = next(filter(None, (one["checkpoint"] for one in self._failures)), None)
-        if self.is_aside and given is not None:
-            self._handover.newest = Checkpoint(**_with_paths(given, self.locate))
+                    raise UnreadableError(problem) from None
+                self._rank.warn(problem)
+
+        checkpoint = next(filter(None, (entry["checkpoint"] for entry in self._failures)), None)
+        if self.is_aside and checkpoint is not None:
+            self._handover.newest = Checkpoint(**_with_paths(checkpoint, self.locate))
 
     # After the set-up
 
     def set_up_passed(self) -> None:
-        """A file that the set-up has written again stays, as without the rename, unless it hides a checkpoint."""
+        """Move the earlier output back into its folders.
+
+        A file that the set-up has written again stays, as without the rename, unless it hides a checkpoint.
+        """
         self.is_over = True
         places = self._places
         self._places = {}
@@ -146,14 +158,15 @@ class EarlierOutput:
             vars(self._handover).pop("newest", None)  # it is cached, and its files have moved
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
+        """Move the files at `place` back. `yields` says whether one gives way to a new file of the same name."""
         try:
             if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, yields)):
                 self._rank.report_change(message)
         except OSError as error:
-            what = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
+            problem = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
             if find_outage_of(error) is not None:  # the next attempt finishes the work
-                raise UnreadableError(what) from None
-            raise ResumeRiskError(what, "Move its files back, and resume the job.") from error
+                raise UnreadableError(problem) from None
+            raise ResumeRiskError(problem, "Move its files back, and resume the job.") from error
 
     def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
         """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
@@ -176,22 +189,27 @@ class EarlierOutput:
         if progress.workers_have_stepped() or (succeeded and self._had_nothing_to_do(progress)):
             self.set_up_passed()
             return None
+
         self.is_over = True
         failure = self._describe(
             error, progress, is_exit=succeeded or (error is not None and report.is_own_exit(error))
         )
-        following = retries.after_failure(self._state, failure)
-        self._propose(following, error)
+        next_state = retries.after_failure(self._state, failure)
+        self._propose(next_state, error)
+
         if failure.would_start_over and (failure.named or failure.says_exists or failure.is_exit):
             self._rank.warn(
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
                 f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
             )
-        if retries.is_free(self._state, following):
-            how = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
-            what = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
-            plan = f"renaming the output in {_names(following.folders)}" if following.folders else "undoing the rename"
-            self._refusal = ZrunError(f"{plan}: {what} {how}")
+
+        if retries.is_free(self._state, next_state):
+            outcome = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
+            subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
+            plan = (
+                f"renaming the output in {_names(next_state.folders)}" if next_state.folders else "undoing the rename"
+            )
+            self._refusal = ZrunError(f"{plan}: {subject} {outcome}")
             self._refusal.code = ErrorCode.SET_UP_RETRIED
         return self._refusal
 
@@ -216,14 +234,15 @@ class EarlierOutput:
             folders = OwnFolders(self._entries)
             named = folders.named_by(" ".join(map(_summary, errors)))
             likely = frozenset() if named or self.is_aside else folders.likely(sys.argv[1:])
+
         handover = self._handover
-        by_zrun = self._rank.settings.resume != "never" and any(one["event"] == "training" for one in self._entries)
+        by_zrun = self._rank.settings.resume != "never" and any(entry["event"] == "training" for entry in self._entries)
         can_resume = by_zrun or handover.is_withheld or handover.passed is not None
         needs_files = not can_resume and not self._has_only_exports()
         return SetUpFailure(
             named,
             likely,
-            says_exists=any(isinstance(one, FileExistsError) for one in errors),
+            says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),
             may_be_option=handover.has_another_value,
@@ -232,7 +251,10 @@ class EarlierOutput:
         )
 
     def _is_from_argument(self, error: BaseException) -> bool:
-        """A script that refuses its folder does so in the same way whatever zrun passes to it."""
+        """Return whether the error seems to come from the checkpoint that zrun has passed.
+
+        A script that refuses its folder does so in the same way whatever zrun passes to it.
+        """
         passed = self._handover.passed
         if passed is None:
             return False
@@ -245,15 +267,16 @@ class EarlierOutput:
         is_output = passed.path == passed.folder and passed.number is None
         return not is_output and any(passed.path in _summary(cause) for cause in report.chain(error))
 
-    def _propose(self, following: RetryState, error: BaseException | None = None) -> None:
+    def _propose(self, next_state: RetryState, error: BaseException | None = None) -> None:
+        """Record the state in which the next attempt should run its set-up."""
         passed = self._handover.passed
-        given = None if passed is None else _with_paths(asdict(passed), self.home_of)
-        folders = sorted(map(str, following.folders))
+        checkpoint = None if passed is None else _with_paths(asdict(passed), self.home_of)
+        folders = sorted(map(str, next_state.folders))
         self._ledger.append(
             _FAILED,
-            stage=following.stage,
+            stage=next_state.stage,
             folders=folders,
-            checkpoint=given,
+            checkpoint=checkpoint,
             arguments=self._handover.filled_arguments,
             error=None if error is None else own_errors.digest_of(error),
         )

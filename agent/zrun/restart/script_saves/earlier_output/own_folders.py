@@ -19,7 +19,9 @@ _SMALL_BYTES: Final = 1 << 20
 
 
 class OwnFolders:
-    """A job may have created `outputs` on the way to `outputs/a`, and another job may write to `outputs/b` by now.
+    """Tells from the ledger which folders zrun may rename without disturbing anyone else.
+
+    A job may have created `outputs` on the way to `outputs/a`, and another job may write to `outputs/b` by now.
 
     So a folder is the job's own only while the ledger knows every checkpoint in it. Unless the script's error names the
     folder, the ledger must know every folder in it too. All methods may raise OSError.
@@ -31,28 +33,42 @@ class OwnFolders:
         """A framework's checkpoints, whose parts need no check."""
         trainings = {Path(entry["call"].get("directory", "/")) for entry in entries if entry["event"] == "training"}
         self._outputs = self._saved | self._whole | _paths(entries, "made") | {path.resolve() for path in trainings}
+
         paths = _paths(entries, CREATED, "written") | _paths(entries, "moved", key="target") | self._outputs
-        self._known = {one for path in paths for one in (path, *path.parents)}
+        self._known = {ancestor for path in paths for ancestor in (path, *path.parents)}
+
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
-        self._created = {one for one in _paths(entries, CREATED) if is_folder(one) and not _holds(one, in_use)}
+        self._created = {path for path in _paths(entries, CREATED) if is_folder(path) and not _holds(path, in_use)}
 
     def named_by(self, text: str) -> frozenset[Path]:
-        """Return those that an error's `text` names."""
-        return _outermost(one for one in self._found_in(text) if self._is_own(one, strict=False))
+        """Return the job's own folders that an error's `text` names."""
+        return _outermost(folder for folder in self._found_in(text) if self._is_own(folder, strict=False))
 
     def likely(self, arguments: Sequence[str]) -> frozenset[Path]:
-        """Return those that hold the training's output, or next to nothing. The latter rule spares a data set."""
-        given = self._found_in(" ".join(arguments))
-        above_given = {parent for one in given for parent in one.parents}
-        own = _outermost(one for one in self._created - above_given if self._is_own(one, strict=True))
-        nearby = {one for one in own if one in given or one.is_relative_to(Path.cwd())}
-        return frozenset(one for one in own if _holds(one, self._outputs) or (one in nearby and _is_small(one)))
+        """Return the job's own folders that look like its output, given the script's `arguments`.
+
+        They hold the training's output, or next to nothing. The latter rule spares a data set.
+        """
+        named_folders = self._found_in(" ".join(arguments))
+        their_parents = {parent for folder in named_folders for parent in folder.parents}
+        own_folders = _outermost(
+            folder for folder in self._created - their_parents if self._is_own(folder, strict=True)
+        )
+        nearby = {folder for folder in own_folders if folder in named_folders or folder.is_relative_to(Path.cwd())}
+        return frozenset(
+            folder
+            for folder in own_folders
+            if _holds(folder, self._outputs) or (folder in nearby and _is_small(folder))
+        )
 
     def _found_in(self, text: str) -> set[Path]:
-        """A word may be any path to a folder. A name with spaces is found by its usual spellings."""
+        """Return the folders that the job has created and that `text` mentions.
+
+        A word may be any path to a folder. A name with spaces is found by its usual spellings.
+        """
         words = {os.path.realpath(word.rstrip(".:!?")) for word in _WORD.findall(text.replace("\0", " "))}
-        spaced = {one for one in self._created if " " in one.name and os.path.relpath(one) in text}
-        return spaced | {one for one in self._created if str(one) in words}
+        with_spaces = {folder for folder in self._created if " " in folder.name and os.path.relpath(folder) in text}
+        return with_spaces | {folder for folder in self._created if str(folder) in words}
 
     def _is_own(self, folder: Path, *, strict: bool) -> bool:
         """If all that the job has saved there is gone, someone has put another folder in its place."""
@@ -60,6 +76,7 @@ class OwnFolders:
         return (not saved or any(map(Path.exists, saved))) and not self._has_foreign(folder, strict=strict)
 
     def _has_foreign(self, path: Path, *, strict: bool) -> bool:
+        """Return whether `path` is or holds a checkpoint that the ledger lacks, or if `strict`, such a folder."""
         if path in self._whole or path.name.startswith((".zrun-", "__pycache__")):
             return False
         if not is_folder(path):
@@ -69,7 +86,7 @@ class OwnFolders:
 
 
 def _paths(entries: Iterable[Entry], *events: str, key: str = "path") -> set[Path]:
-    """A framework's entries spell a path as the script does."""
+    """Return the real paths in these ledger events. A framework's entries spell a path as the script does."""
     return {Path(entry[key]).resolve() for entry in entries if entry["event"] in events and key in entry}
 
 
@@ -78,8 +95,8 @@ def _holds(folder: Path, paths: Iterable[Path]) -> bool:
 
 
 def _outermost(folders: Iterable[Path]) -> frozenset[Path]:
-    found = set(folders)
-    return frozenset(one for one in found if found.isdisjoint(one.parents))
+    candidates = set(folders)
+    return frozenset(folder for folder in candidates if candidates.isdisjoint(folder.parents))
 
 
 def _is_small(folder: Path) -> bool:

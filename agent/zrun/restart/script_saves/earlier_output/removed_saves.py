@@ -52,9 +52,9 @@ class RemovedSaves:
 
     @cached_property
     def _save_folders(self) -> Files:
-        made = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
+        new_folders = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
         files = history.checkpoints(history.replay(self._entries))
-        return {path.parent: file for path, file in files.items() if path.parent in made}
+        return {path.parent: file for path, file in files.items() if path.parent in new_folders}
 
     def kept(self, path: Path, place: Path, file: SavedFile) -> None:
         fields = {"path": str(path), "place": str(place), "saved_step": file.step}
@@ -65,17 +65,17 @@ class RemovedSaves:
     def put_back(self, step: int) -> list[Path]:
         """Return the files that are back. The saves after `step` stay in the store: the training makes them again."""
         self.is_watching = False
-        returned = []
+        restored_paths = []
         while self._kept:
             entry = self._kept.pop()
             if entry["saved_step"] <= step and self._move_back(Path(entry["place"]), Path(entry["path"])):
                 self._ledger.append(history.PUT_BACK, path=entry["path"], removed_in=entry["attempt"])
-                returned.append(Path(entry["path"]))
+                restored_paths.append(Path(entry["path"]))
 
-        if returned:
-            where = os.path.commonpath([path.parent for path in returned])
-            self._rank.report_change(f"the saves that the script's set-up had removed are back in {where}")
-        return returned
+        if restored_paths:
+            folder = os.path.commonpath([path.parent for path in restored_paths])
+            self._rank.report_change(f"the saves that the script's set-up had removed are back in {folder}")
+        return restored_paths
 
     def _move_back(self, place: Path, path: Path) -> bool:
         if os.path.lexists(path):  # another rank was first, or the set-up has written it again

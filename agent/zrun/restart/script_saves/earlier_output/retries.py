@@ -34,7 +34,7 @@ class RetryStage(IntEnum):
 class RetryState:
     stage: RetryStage = RetryStage.PLAIN
     folders: frozenset[Path] = frozenset()
-    """Those that are renamed in ASIDE."""
+    """The folders that are renamed in ASIDE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +70,15 @@ class SetUpFailure:
 def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     """Return the state of the next attempt."""
     if state.stage is RetryStage.ASIDE:
-        further = {one for one in failure.named if not any(_overlap(one, other) for other in state.folders)}
-        if further and not failure.would_start_over:
-            return RetryState(RetryStage.ASIDE, state.folders | further)
+        further_folders = {
+            folder for folder in failure.named if not any(_overlap(folder, other) for other in state.folders)
+        }
+        if further_folders and not failure.would_start_over:
+            return RetryState(RetryStage.ASIDE, state.folders | further_folders)
         return RetryState(RetryStage.SPENT)
     if state.stage is RetryStage.SPENT:
         return state
+
     points_at_output = failure.says_exists or bool(failure.named)
     if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
         return RetryState()
@@ -86,9 +89,9 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     return RetryState(RetryStage.SUSPECTED)
 
 
-def is_free(state: RetryState, following: RetryState) -> bool:
+def is_free(state: RetryState, next_state: RetryState) -> bool:
     """Return whether the attempt in `state` ends with a refusal, which zrun restarts at no cost."""
-    return RetryStage.ASIDE in (state.stage, following.stage)
+    return RetryStage.ASIDE in (state.stage, next_state.stage)
 
 
 def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
@@ -96,16 +99,17 @@ def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
 
     A rank also fails when another has died. So ASIDE needs the coordinator to have found the refusal to be the cause.
     """
-    stage = max((one.stage for one in proposed), default=RetryStage.PLAIN)
+    stage = max((proposal.stage for proposal in proposed), default=RetryStage.PLAIN)
     if not cause.startswith("incident") or (stage is RetryStage.ASIDE and not follows_refusal(cause)):
         return RetryState()
-    folders = {folder for one in proposed if one.stage is stage for folder in one.folders}
-    return RetryState(stage, frozenset(one for one in folders if folders.isdisjoint(one.parents)))
+    folders = {folder for proposal in proposed if proposal.stage is stage for folder in proposal.folders}
+    # A folder inside another one moves with it.
+    return RetryState(stage, frozenset(folder for folder in folders if folders.isdisjoint(folder.parents)))
 
 
 def follows_refusal(cause: str) -> bool:
     return cause.endswith(f": {FaultClass.REFUSAL}")
 
 
-def _overlap(one: Path, other: Path) -> bool:
-    return one.is_relative_to(other) or other.is_relative_to(one)
+def _overlap(folder: Path, other: Path) -> bool:
+    return folder.is_relative_to(other) or other.is_relative_to(folder)
