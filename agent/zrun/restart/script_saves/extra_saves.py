@@ -182,7 +182,8 @@ class ExtraSaves:
         newer = name_of(path)
         series = self._series_of(newer)
         superseded_names = []
-        for name, entry in {entry["path"]: entry for entry in self._entries}.items():
+        newest_entries = {entry["path"]: entry for entry in self._entries}
+        for name, entry in newest_entries.items():
             is_spare = entry["series"] == series and not deletion.find_reason_to_keep(_state_of(entry), Successor(step))
             if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
                 superseded_names.append(name)

@@ -69,7 +69,10 @@ class FileEvent:
 
     def recreate(self) -> None:
         """Let the removal of something that is gone already succeed."""
-        (self.path.mkdir if self.operation is Operation.REMOVE_TREE else self.path.touch)(exist_ok=True)
+        if self.operation is Operation.REMOVE_TREE:
+            self.path.mkdir(exist_ok=True)
+        else:
+            self.path.touch(exist_ok=True)
 
 
 def is_the_scripts(path: str) -> bool:

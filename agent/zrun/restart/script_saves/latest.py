@@ -165,10 +165,14 @@ def _number(names: list[str], step: int) -> int | None:
 
     Scripts count from 0 or 1, or count epochs or batches.
     """
-    numbers = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
-    near = [number for of_name in numbers for number in of_name if abs(number - step) <= 1]
-    first = next(filter(None, numbers), [])
-    return near[0] if near else first[0] if len(first) == 1 else None
+    numbers_by_name = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
+    for numbers in numbers_by_name:
+        for number in numbers:
+            if abs(number - step) <= 1:
+                return number
+
+    first_numbers = next(filter(None, numbers_by_name), [])
+    return first_numbers[0] if len(first_numbers) == 1 else None
 
 
 def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
@@ -190,7 +194,8 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
     loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
     moved = []
-    for path in [*(folder for folder in folders if folder.parent not in folders), *loose]:
+    outermost_folders = [folder for folder in folders if folder.parent not in folders]
+    for path in [*outermost_folders, *loose]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
         places = kept_files.places(preserved, name, path.parent)
         if path.exists() and not any(map(Path.exists, places)):

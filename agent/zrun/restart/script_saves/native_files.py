@@ -58,7 +58,8 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
 
 def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Report a save, and carry it out. `names` are the first two parameters of `original`: the value and the file."""
-    value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
+    arguments = dict(zip(names, args, strict=False)) | kwargs
+    value, file = map(arguments.get, names)
     write = partial(original, *args, **kwargs)
     if isinstance(file, str | os.PathLike):
         write = partial(room.retrying, write, file)

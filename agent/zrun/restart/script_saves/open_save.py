@@ -63,7 +63,8 @@ class OpenSave:
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
         has_all_files = 0 < self._files_before <= self._files and self._rank.phase()[0] is not Phase.SAVE
-        if now - self._active_at > (_LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S):
+        quiet_limit_s = _LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S
+        if now - self._active_at > quiet_limit_s:
             self._close()
 
     def _close(self) -> None:

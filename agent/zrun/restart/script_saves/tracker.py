@@ -229,7 +229,10 @@ class Tracker:
     def _remove(self, root: Path) -> None:
         self._keep_last_healthy(root, in_place=False)
         may_return = self._removed.is_watching and not self.resumption.stepped
-        for path in map(staging.final_name, files_of(root)) if self.earlier or self._written else ():
+        if not self.earlier and not self._written:
+            return
+
+        for path in map(staging.final_name, files_of(root)):
             if may_return and self._keep_for_restore(path, root):
                 continue
             if path in self.earlier or path in self._written:
@@ -291,7 +294,8 @@ class Tracker:
         return not is_scratch and not any(map(path.is_relative_to, self.ignored))
 
     def _append_part(self, event: str, path: Path, **fields: Any) -> None:
-        self._saved_after.add(step := self._step_of(path))
+        step = self._step_of(path)
+        self._saved_after.add(step)
         self.ledger.append(event, path=str(path), step=step, **fields)
 
     def before_update(self, _optimizer: object) -> None:

@@ -96,15 +96,15 @@ def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComp
     expected_entries = set(recorded.values())
 
     for name, entry in recorded.items():
-        accepted = {entry} if live.get(name) == entry else _accepted(entry)
-        if (now := live.get(name)) is not None and now not in accepted and entry in _accepted(now):
-            accepted.add(now)  # FSDP had exposed its 16-bit copy at the save
+        live_entry = live.get(name)
+        accepted = {entry} if live_entry == entry else _accepted(entry)
+        if live_entry is not None and live_entry not in accepted and entry in _accepted(live_entry):
+            accepted.add(live_entry)  # FSDP had exposed its 16-bit copy at the save
         expected_entries |= accepted
-        (
-            comparison.equal
-            if live.get(name) in accepted or not accepted.isdisjoint(entries_at_any_position)
-            else unmatched
-        ).append(name)
+        if live_entry in accepted or not accepted.isdisjoint(entries_at_any_position):
+            comparison.equal.append(name)
+        else:
+            unmatched.append(name)
 
     # An unmatched tensor differs only if a live one of the same shape can be its counterpart.
     live_names_by_shape: dict[str, list[str]] = defaultdict(list)
@@ -113,8 +113,11 @@ def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComp
             live_names_by_shape[_shape(entry)].append(name)
     for name in unmatched:
         same_shape = live_names_by_shape[_shape(recorded[name])]
-        if name in same_shape or (same_shape and not named):
-            comparison.different[name] = same_shape.pop(same_shape.index(name) if name in same_shape else 0)
+        if name in same_shape:
+            same_shape.remove(name)
+            comparison.different[name] = name
+        elif same_shape and not named:
+            comparison.different[name] = same_shape.pop(0)
         else:
             comparison.missing.append(name)
     return comparison

@@ -123,13 +123,22 @@ def _differences(recorded: Sample, live: Sample) -> dict[Risk, str]:
         differences[Risk.OPTIMIZER_DIFFERS] = f"the optimizer's momentum or other state {fate}"
 
     for rates in recorded["rates"]:
-        alike = [live_rates for live_rates in live["rates"] if len(live_rates) == len(rates)] or live["rates"][:1]
-        wrong = [
-            [pair for pair in zip(live_rates, rates, strict=False) if not math.isclose(*pair, rel_tol=1e-6)]
-            for live_rates in alike
-        ]
-        if wrong and all(wrong):
-            differences[Risk.LEARNING_RATE_DIFFERS] = "the learning rate is {:.7g} instead of {:.7g}".format(
-                *wrong[0][0]
-            )
+        if rate_difference := _describe_other_rate(rates, live["rates"]):
+            differences[Risk.LEARNING_RATE_DIFFERS] = rate_difference
     return differences
+
+
+def _describe_other_rate(recorded_rates: list[float], rates_by_optimizer: list[list[float]]) -> str:
+    """Describe the first rate that differs, or return "" if some live optimizer has the recorded rates."""
+    with_as_many_groups = [rates for rates in rates_by_optimizer if len(rates) == len(recorded_rates)]
+    descriptions = []
+    for live_rates in with_as_many_groups or rates_by_optimizer[:1]:
+        mismatches = [
+            f"the learning rate is {rate:.7g} instead of {recorded_rate:.7g}"
+            for rate, recorded_rate in zip(live_rates, recorded_rates, strict=False)
+            if not math.isclose(rate, recorded_rate, rel_tol=1e-6)
+        ]
+        if not mismatches:
+            return ""
+        descriptions.append(mismatches[0])
+    return descriptions[0] if descriptions else ""

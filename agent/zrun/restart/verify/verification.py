@@ -315,10 +315,11 @@ class Verifier:
         with self.guard, self._paused():
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
             if opened and self._references is not None:
+                save, reference = opened
                 if is_new_stage:  # it needs none of the old state
-                    self._references.write(opened[0], replace(opened[1], optimizer=None))
+                    self._references.write(save, replace(reference, optimizer=None))
                 elif comparable:
-                    self._close(self._references, *opened)
+                    self._close(self._references, save, reference)
             if resume is None and resume_finder is not None:
                 resume = resume_finder.find_resume(comparable=comparable)
             if resume is not None and resume.candidates:

@@ -94,9 +94,10 @@ class EarlierOutput:
     def on_event(self, event: FileEvent) -> None:
         if event.operation is Operation.MAKE_FOLDER:
             self._record(event.path)
-        for path, _ in event.changes() if not self.is_over and not event.is_removal else ():
-            if file_types.kind_of_name(path) is Kind.STATE:
-                self._record(path)
+        if not self.is_over and not event.is_removal:
+            for path, _ in event.changes():
+                if file_types.kind_of_name(path) is Kind.STATE:
+                    self._record(path)
         if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
             with suppress(OSError):  # there is no earlier one, or another rank was first
                 self.locate(event.path).rename(event.path)  # the log continues
