@@ -56,33 +56,40 @@ class BadSamples:
         """Return the indices to load in the place of the sampler's."""
         if record.is_stream or not self._is_active():
             return indices
-        if (current := record.parts.get(PassEvidence)) is None:
-            current = self._roles.begin_pass(batches)
-            record.parts[PassEvidence] = current
-        if bad := self._quarantined.get(current.source):
+        if (evidence := record.parts.get(PassEvidence)) is None:
+            evidence = self._roles.begin_pass(batches)
+            record.parts[PassEvidence] = evidence
+        if bad := self._quarantined.get(evidence.source):
             indices = self._replace(batches, record, indices, bad)
             record.note_request(batches, indices)
         return indices
 
     def _replace(self, batches: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
-        current = record.parts[PassEvidence]
+        """Return the indices of a batch, with a substitute for each one that is among the `bad` samples."""
+        evidence = record.parts[PassEvidence]
         dataset = batches._dataset
         numbers = samples.as_numbers(indices)
-        found = [bad.get(innermost_index(dataset, number)) for number in numbers]
-        if not any(found) or self._roles.role_of(record, current) is LoaderRole.EVALUATION:
+        quarantined = [bad.get(innermost_index(dataset, number)) for number in numbers]
+        if not any(quarantined) or self._roles.role_of(record, evidence) is LoaderRole.EVALUATION:
             return indices
-        good = [position for position, sample in enumerate(found) if sample is None]
-        replaced = list(numbers)
-        for position, sample in enumerate(found):
+
+        good_positions = [position for position, sample in enumerate(quarantined) if sample is None]
+        new_numbers = list(numbers)
+        for position, sample in enumerate(quarantined):
             if sample is None:
                 continue
-            if good:  # the sample before it was read without an error when it raised
-                replaced[position] = numbers[max((one for one in good if one < position), default=good[-1])]
+            if good_positions:  # the sample before it was read without an error when it raised
+                new_numbers[position] = numbers[
+                    max(
+                        (good_position for good_position in good_positions if good_position < position),
+                        default=good_positions[-1],
+                    )
+                ]
             else:
-                replaced[position] = _choose_spare(dataset, numbers[position], sample, bad)
-            current.substitutes.add(replaced[position])
+                new_numbers[position] = _choose_spare(dataset, numbers[position], sample, bad)
+            evidence.substitutes.add(new_numbers[position])
             samples.replaced.add(str(numbers[position]))
-        return replaced if samples.is_batch(indices) else replaced[0]
+        return new_numbers if samples.is_batch(indices) else new_numbers[0]
 
     # Reporting
 
@@ -92,19 +99,21 @@ class BadSamples:
             return
         self._roles.before_read(record)
         _, error = yield
-        current = record.parts.get(PassEvidence)
-        if error is None or isinstance(error, StopIteration) or current is None:
-            self._roles.after_read(batches, record, current, has_batch=error is None)
+        evidence = record.parts.get(PassEvidence)
+        if error is None or isinstance(error, StopIteration) or evidence is None:
+            self._roles.after_read(batches, record, evidence, has_batch=error is None)
         elif isinstance(error, Exception) and (samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)):
-            self._report(batches, record, current, error)
-        if error is None and current is not None and not (current.reads > 1 and current.source in self._spares):
-            read = samples.as_numbers(record.indices)
-            if read and self._roles.role_of(record, current) is not LoaderRole.EVALUATION:
-                self._spares[current.source] = read[0]
+            self._report(batches, record, evidence, error)
 
-    def _report(self, batches: Any, record: PassRecord, current: PassEvidence, error: Exception) -> None:
+        # Remember a training sample that could be read, as the spare for a batch that has no other.
+        if error is None and evidence is not None and not (evidence.reads > 1 and evidence.source in self._spares):
+            numbers = samples.as_numbers(record.indices)
+            if numbers and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
+                self._spares[evidence.source] = numbers[0]
+
+    def _report(self, batches: Any, record: PassRecord, evidence: PassEvidence, error: Exception) -> None:
         """Attach what is known now, and again if the error is fatal, when the sample may have been found."""
-        role = self._roles.role_of(record, current)
+        role = self._roles.role_of(record, evidence)
         if role is LoaderRole.EVALUATION:
             return
         batch = samples.as_numbers(record.indices)
@@ -119,10 +128,10 @@ class BadSamples:
 
     def prepare_for_dead_worker(self, batches: Any, record: PassRecord) -> DescribeRead | None:
         """A worker may die while the rank does something else, so what the pass has shown so far counts first."""
-        current = record.parts.get(PassEvidence)
-        if current is None or not self._is_active():
+        evidence = record.parts.get(PassEvidence)
+        if evidence is None or not self._is_active():
             return None
-        role = LoaderRole.TRAINING if current.is_trained_on else self._roles.role_of(record, current)
+        role = LoaderRole.TRAINING if evidence.is_trained_on else self._roles.role_of(record, evidence)
         if role is LoaderRole.EVALUATION:
             if record.is_evaluation:
                 return None
@@ -131,17 +140,17 @@ class BadSamples:
 
     def _prepare_description(self, batches: Any, record: PassRecord, role: LoaderRole) -> Callable[..., FailedRead]:
         """Return a function that describes a bad sample of this pass. It does not keep the iterator alive."""
-        current = record.parts[PassEvidence]
+        evidence = record.parts[PassEvidence]
         dataset = batches._dataset
-        may_start_training = self._roles.may_start_training(batches, record, current)
+        may_start_training = self._roles.may_start_training(batches, record, evidence)
 
         def describe(index: int, batch: list[int], *, is_fatal: bool = True) -> FailedRead:
             return FailedRead(
-                source=current.source,
+                source=evidence.source,
                 index=innermost_index(dataset, index),
-                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(current.source),
+                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(evidence.source),
                 is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
-                is_substitute=index in current.substitutes,
+                is_substitute=index in evidence.substitutes,
             )
 
         return describe
@@ -154,7 +163,7 @@ def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, Ba
     length = len(dataset)
     first = index + length // 2 if sample.spare is None else sample.spare
     candidates = ((first + offset) % length for offset in range(length))
-    return next((one for one in candidates if innermost_index(dataset, one) not in bad), index)
+    return next((candidate for candidate in candidates if innermost_index(dataset, candidate) not in bad), index)
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -41,13 +41,17 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class Bundle:
-    """The file has a SHA-256 digest, then torch's bytes."""
+    """Loads the bundle before the first compilation, and saves it in the background soon after each one.
+
+    The file has a SHA-256 digest, and then torch's bytes.
+    """
 
     def __init__(self, path: Path, guard: Guard) -> None:
         self._path = path
         self._guard = guard
         self._loaded = False
         self._countdown = 0
+        """How many steps or phases must still end before the next save, or 0 if none is due."""
         self._stored_bytes = 0
 
     def before_compile(self) -> None:
@@ -55,6 +59,7 @@ class Bundle:
         if self._loaded:
             return
         self._loaded = True
+
         if not self._path.exists():
             return
         with os.fdopen(open_own(self._path), "rb") as file:  # torch unpickles the entries

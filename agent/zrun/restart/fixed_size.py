@@ -32,7 +32,7 @@ def has_fixed_size(checkpoint: Path) -> bool:
 
 
 class SizeTerms:
-    """Says on what terms a job may leave the size of a save.
+    """Says how many steps a job may give up in order to resume on another number of ranks than a save's.
 
     The limit is a time, but states are compared by their steps. So `poll` marks an early step of the attempt, and
     `describe` converts the limit at the pace since then.

@@ -52,11 +52,17 @@ class LossMonitor:
         self._advice = advice or "call run.report(loss=…) in each step"
         self._factor = context.settings.bad_loss_factor
         self._before: deque[float] = deque(maxlen=_LOOK_BACK)
+        """The losses of the latest healthy steps."""
         self._now: float | None = None
+        """The loss of the current step, if one was reported."""
         self._missed = False
+
         self._guard = Guard("the check for NaN weights", context.warn)
         self._began_healthy: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
-        """For each optimizer. A NaN that precedes its first update is in a weight that is not used."""
+        """Whether each optimizer's weights were free of NaN before its first update.
+
+        A NaN that precedes that update is in a weight that is not used.
+        """
         self._updated: weakref.WeakSet[Any] = weakref.WeakSet()
         training_of(context).update_listeners.append(self._guard.wrap(self._before_update))
 
@@ -77,11 +83,12 @@ class LossMonitor:
     def check(self, step: int) -> None:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if it was bad on any."""
         problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
-        heard, flawed = self._consensus.largest([self._now is not None, problem is not None])
-        if flawed:
+        any_has_loss, any_has_problem = self._consensus.largest([self._now is not None, problem is not None])
+        if any_has_problem:
             bad = _find_origins(self._consensus.problems(problem))
             raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {self._name_ranks(bad)}")
-        if not self._missed and not heard and self._consensus.rank == 0:
+
+        if not self._missed and not any_has_loss and self._consensus.rank == 0:
             self._missed = True
             self._context.warn(f"data.on_bad_loss is set, but no loss was reported; {self._advice}")
         if self._now is not None:
@@ -113,10 +120,10 @@ class LossMonitor:
             return str(self._now)
         if self._factor is None or len(self._before) < _ENOUGH:
             return None
-        usual = median(map(abs, self._before))
-        if abs(self._now) <= self._factor * usual:
+        usual_loss = median(map(abs, self._before))
+        if abs(self._now) <= self._factor * usual_loss:
             return None
-        return f"{self._now:.6g}, more than {self._factor:g} times the usual {usual:.6g}"
+        return f"{self._now:.6g}, more than {self._factor:g} times the usual {usual_loss:.6g}"
 
 
 def _find_origins(problems: Mapping[int, str]) -> Mapping[int, str]:
@@ -132,4 +139,4 @@ def _has_nan(tensors: Iterable[Any]) -> bool:
         if (local := digests.readable_part(tensor)) is not None:
             groups[local.device, local.dtype].append(local)
     norms = (torch._foreach_norm(group) for group in groups.values())  # noqa: SLF001 - no public name in torch 2.6
-    return any(torch.stack(of_group).isnan().any() for of_group in norms)
+    return any(torch.stack(group_norms).isnan().any() for group_norms in norms)

@@ -35,12 +35,12 @@ class ScriptLogs:
         """Held during a flush, so that a forked child does not inherit a locked file."""
 
     def opened(self, file: Any) -> None:
-        text = isinstance(file, io.TextIOWrapper)
-        buffer = file.buffer if text else file
-        if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (text or "a" in buffer.mode):
+        is_text = isinstance(file, io.TextIOWrapper)
+        buffer = file.buffer if is_text else file
+        if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (is_text or "a" in buffer.mode):
             return
         if stat.S_ISREG(os.fstat(buffer.fileno()).st_mode):
-            if text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
+            if is_text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
                 file.reconfigure(write_through=True)
             self._buffers[buffer.fileno()] = weakref.ref(buffer)
             hooks.report(FileEvent(Operation.LOG_OPENED, str(buffer.name), buffer=buffer))

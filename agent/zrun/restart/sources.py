@@ -28,7 +28,7 @@ _MOST_SUFFIXES: Final = 32
 
 
 class _FirstFiles:
-    """The first files of each suffix. So a data set does not crowd out the settings that are read after it."""
+    """Holds the first few files of each suffix, so that a data set does not crowd out the settings read after it."""
 
     def __init__(self) -> None:
         self._by_suffix: dict[str, set[str]] = {}
@@ -97,9 +97,12 @@ class Sources:
         return not any(part.startswith(".") or part in ("site-packages", "__pycache__") for part in parts)
 
     def written(self, name: str) -> None:
-        """Running code is never a result."""
+        """Mark a file that the script writes as a result, whose changes are no edits.
+
+        Running code is never a result.
+        """
         file = _absolute(name)
-        if file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules)):
+        if file.endswith(".py") and any(_absolute(file_of(module) or "") == file for module in list(sys.modules)):
             return
         if file in self._marked or not (file in self._digests or self._may_be_settings(file)):
             return
@@ -111,7 +114,9 @@ class Sources:
     def writes_to(self, folder: Path) -> None:
         if self._digests.get(str(folder)) != sources.OUTPUT:
             with self._lock:
-                self._digests = {file: one for file, one in dict(self._digests).items() if one != sources.OUTPUT}
+                self._digests = {
+                    file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT
+                }
                 self._digests |= {str(folder): sources.OUTPUT} if folder.is_dir() else {}
                 self.add(())
 
@@ -121,15 +126,15 @@ class Sources:
             self._storage.post(partial(_replace, self._record, json.dumps(self._digests)))
 
     def poll(self, _at_boundary: bool) -> None:
-        """Called by both the watcher thread and the training thread."""
+        """Record the user's newly imported modules. Called by both the watcher thread and the training thread."""
         if len(sys.modules) == self._module_count or not self._lock.acquire(blocking=False):
             return
         try:
             names = set(sys.modules)
-            new = names - self._seen
+            new_names = names - self._seen
             self._seen = names
             self._module_count = len(names)
-            files = [file_of(name) or "" for name in new if is_user_module(name)]
+            files = [file_of(name) or "" for name in new_names if is_user_module(name)]
             if files := [file for file in files if file.endswith(".py") and file not in self._digests]:
                 self.add(files)
         finally:
@@ -155,7 +160,9 @@ def _absolute(name: str) -> str:
 
 
 _watched: list[Sources] = []
+"""This rank's `Sources` if it is the first rank of its node, which records the digests."""
 _writers: list[Sources] = []
+"""This rank's `Sources` on any rank, for marking the files that it writes."""
 _edited: list[str] = []
 
 
@@ -172,6 +179,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         _writers[:] = [watched]
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return
+
         edited = watched.edited()
         _edited[:] = edited
         for file in edited if "code" not in rank.settings.allow_changed else ():
@@ -194,10 +202,10 @@ def writes_to(folder: Path) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
-        opens = event == "open"
-        if rank.child or not _writers or not isinstance(name := args[0 if opens else 1], str | os.PathLike):
+        is_open = event == "open"
+        if rank.child or not _writers or not isinstance(name := args[0 if is_open else 1], str | os.PathLike):
             return
-        if not opens or args[2] & (os.O_WRONLY | os.O_RDWR):
+        if not is_open or args[2] & (os.O_WRONLY | os.O_RDWR):
             _writers[0].written(os.fsdecode(name))
         elif _watched and rank.heartbeat is not None and not rank.heartbeat.completed():
             _watched[0].read(os.fsdecode(name))

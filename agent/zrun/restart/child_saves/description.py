@@ -15,7 +15,7 @@ class Description:
     node_dir: str
     heartbeat: str
     shapes: list[list[int]]
-    """Of the trained tensors."""
+    """The shapes of the trained tensors, by which a child recognizes the weights in what it saves."""
     inbox: str
     """The file in which the children leave a copy of their ledger entries."""
 

@@ -17,7 +17,7 @@ _guard: Final = Guard("following of a child process's saves", partial(warn_once,
 
 
 def install(patches: Patches, rank: "RankContext") -> None:
-    """In a rank. A forked child inherits the hook."""
+    """Install the hooks in a rank. A forked child inherits them."""
     from zrun.restart.child_saves.parent import ChildSaves
     from zrun.restart.script_saves.hooks import installed
 
@@ -46,6 +46,7 @@ def _may_be_child(rank: "RankContext | None") -> bool:
 
 
 def _load(rank: "RankContext | None", /, *_args: Any, **_kwargs: Any) -> Observation:
+    """Observe a `torch.load`, whose result arrives at the `yield`."""
     if _may_be_child(rank):
         from zrun.restart.child_saves import writer
 

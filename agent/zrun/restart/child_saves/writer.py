@@ -53,11 +53,11 @@ class _Writer:
         self._waiting: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_MAX_WAITING_ENTRIES)
         self._step = 0
         self._holds = Holds(0)
-        """Of the current save."""
+        """The parts of the training state that the current save holds so far."""
         self._needs = Holds.WEIGHTS
         """What the current save must hold before its files are entered."""
         self._is_busy = False
-        """Its own file operations are not the script's."""
+        """It is preserving a file, and those file operations are not the script's."""
 
     def loaded(self, value: object) -> None:
         if Holds.WEIGHTS in file_types.contents_of(value, self._shapes):
@@ -119,7 +119,10 @@ class _Writer:
             return heartbeat.read().completed
 
     def _continues_series(self, path: Path, holds: Holds) -> bool:
-        """A writer may read its own files back, to check them."""
+        """Return whether the file belongs to the current save, or is named like earlier saves in the background.
+
+        A writer may read its own files back, to check them.
+        """
         if self._holds and not holds & self._holds:  # a further file of the current save
             return True
         return self._is_in_series(path)
@@ -181,7 +184,7 @@ class _Writer:
 
 
 _writers: dict[int, _Writer] = {}
-"""By pid, because a fork copies it."""
+"""The writer of this process. It is stored under the pid, because a fork copies this dict."""
 
 
 def _was_sent(value: object) -> bool:

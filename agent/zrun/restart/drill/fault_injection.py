@@ -37,30 +37,39 @@ def arm(rank: RankContext, text: str) -> None:
     rank.trace = trace = Trace(drill, rank)
     hooks = require("drill")
     hooks.on_step(BEFORE_STEP, Guard("the drill's record of learning rates", rank.warn).wrap(trace.record_update))
-    mine = [fault for fault in drill.faults if fault.rank == rank.rank]
-    if not mine:
+    own_faults = [fault for fault in drill.faults if fault.rank == rank.rank]
+    if not own_faults:
         return
-    rank.faults = faults = FaultInjector(rank, drill, mine)
+    rank.faults = faults = FaultInjector(rank, drill, own_faults)
     hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.offset))
-    if any(fault.kind == _DISK_FULL for fault in mine):
+    if any(fault.kind == _DISK_FULL for fault in own_faults):
         kill_points.listen(faults.saving)
 
 
 class FaultInjector:
-    """Injects the faults of one rank in one attempt of a drill."""
+    """Injects the faults of one rank in one attempt of a drill.
 
-    def __init__(self, rank: RankContext, drill: Drill, mine: list[InjectedFault]) -> None:
+    Most faults wait for their step in `before_update`, and fire once in the whole drill. A poisoned batch raises in
+    `before_read`, and a full disk in `saving`.
+    """
+
+    def __init__(self, rank: RankContext, drill: Drill, own_faults: list[InjectedFault]) -> None:
         self._rank = rank
         self._drill = drill
         self._waiting = [
-            fault for fault in mine if fault.kind not in (_POISON, _DISK_FULL) and not drill.has_fired(fault.number)
+            fault
+            for fault in own_faults
+            if fault.kind not in (_POISON, _DISK_FULL) and not drill.has_fired(fault.number)
         ]
-        self._poisons = [fault for fault in mine if fault.kind == _POISON]
-        self._full = [fault for fault in mine if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
+        self._poisons = [fault for fault in own_faults if fault.kind == _POISON]
+        self._full = [fault for fault in own_faults if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
         self._lasting = [
-            fault for fault in mine if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
+            fault
+            for fault in own_faults
+            if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
         ]
         """An outage also ends the next attempt. Any other error that did so would count as a bug or as bad data."""
+
         self._begun_at = time.monotonic()
         self._begun = 0
         self._step_s = 0.0
@@ -73,10 +82,12 @@ class FaultInjector:
         step = self._step() + offset
         if step == self._begun:
             return
+
         now = time.monotonic()
         self._step_s = now - self._begun_at
         self._begun_at = now
         self._begun = step
+
         if step <= self._slow_until:
             time.sleep(self._slow_s)
         for fault in self._lasting:
@@ -113,10 +124,11 @@ class FaultInjector:
         return self._rank.heartbeat.completed() if self._rank.heartbeat is not None else 0
 
     def _claim(self, fault: InjectedFault, step: int, **where: Any) -> bool:
-        first = self._drill.comes(fault.number, attempt=self._rank.attempt, step=step, rank=self._rank.rank, **where)
-        if first:
+        """Record that the fault fires, and return whether this is its first time in the drill."""
+        is_first = self._drill.comes(fault.number, attempt=self._rank.attempt, step=step, rank=self._rank.rank, **where)
+        if is_first:
             print(f"zrun: injected fault: {fault.kind} at step {step}", flush=True)
-        return first
+        return is_first
 
     def _inject(self, fault: InjectedFault, step: int) -> None:
         match fault.kind:
@@ -124,16 +136,19 @@ class FaultInjector:
                 self._slow_until = step + SLOW_STEPS - 1
                 self._slow_s = max(_SLOW_AT_LEAST_S, self._step_s)
                 time.sleep(self._slow_s)
+
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             case "stop":
                 os.kill(os.getpid(), signal.SIGSTOP)
             case "exit":
                 os._exit(EXIT_CODE)
+
             case "raise":
                 raise RuntimeError(f"injected fault: {fault.kind} on rank {fault.rank} at step {fault.step}")
             case "outage":
                 raise OSError(errno.EIO, f"injected fault: {os.strerror(errno.EIO)}")
+
             case "hang":
                 while True:
                     time.sleep(3600.0)

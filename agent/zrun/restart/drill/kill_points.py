@@ -27,11 +27,11 @@ def reached(point: str) -> None:
     """Signal that a save has reached `point`."""
     for listener in _listeners:
         listener(point)
-    wanted = env.get(env.KILL_AT)
-    if not wanted or not env.get(env.UNDER_TEST):
+    request = env.get(env.KILL_AT)
+    if not request or not env.get(env.UNDER_TEST):
         return
-    at, number, *group = wanted.split(":")
-    if at == point:
+    wanted_point, number, *group = request.split(":")
+    if wanted_point == point:
         _arrived[point] = _arrived.get(point, 0) + 1
         if _arrived[point] == int(number):
             (os.killpg if group else os.kill)(os.getpgrp() if group else os.getpid(), signal.SIGKILL)

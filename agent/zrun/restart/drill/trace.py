@@ -69,17 +69,21 @@ class Trace:
         """Record an optimizer's state before its first update of a step, and all parameters before the step's."""
         # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
         is_trial = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
-        if is_capturing() or is_trial or any(optimizer is one for _, one in self._updates):
+        if is_capturing() or is_trial or any(optimizer is earlier for _, earlier in self._updates):
             return
+
         completes = optimizer_steps_of(self._rank).may_complete_step(optimizer)
-        is_first = completes and not any(other for other, _ in self._updates)
+        is_first = completes and not any(earlier_completes for earlier_completes, _ in self._updates)
         self._updates.append((completes, optimizer))
         state = digest_parameters(self._weights.take().values()) if is_first else {}
         state |= self._digest_optimizers(only=optimizer)
         self._write({"before": training_of(self._rank).step + 1, "state": state})
 
     def _digest_optimizers(self, only: Any = None) -> dict[str, str]:
-        """Name each by its turn. An attempt's first step lacks the updates that do not complete it, as in a GAN."""
+        """Return a digest of the state of each optimizer in this step, or `only` of that one.
+
+        Name each by its turn. An attempt's first step lacks the updates that do not complete it, as in a GAN.
+        """
         digests = {}
         turns: Counter[bool] = Counter()
         for completes, optimizer in self._updates:
@@ -103,29 +107,36 @@ class Trace:
         """Call when a step is complete."""
         if not self._last_step and self._drill.steps:
             self._last_step = step + self._drill.steps - 1
+
         models = self._weights_guard.wrap(self._take_weights)(step) or {}
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
         if step == 1 and self._rank.attempt > 1 and not session and not self._completed:
             self.offset = self._find_in_baseline(weights) - 1
         self._completed = step + self.offset
+
         record = StepRecord(self._completed)
         record.add(
             {
                 Part.SAMPLES: {} if batch is None else {"": batch},
                 # They are numbered from the last, which an attempt's first step has too.
-                Part.RATES: {f"of update -{at}" if at else "": one for at, one in enumerate(reversed(self._rates))},
+                Part.RATES: {
+                    f"of update -{position}" if position else "": rates
+                    for position, rates in enumerate(reversed(self._rates))
+                },
                 Part.LOSSES: {name: value for name, value in self._metrics.items() if "loss" in name.lower()},
                 Part.WEIGHTS: weights,
             }
         )
-        of_optimizers = self._state_guard.wrap(self._digest_optimizers)() if models else None
+
+        optimizer_digests = self._state_guard.wrap(self._digest_optimizers)() if models else None
         line = {
             "counted": step,
             "session": session,
             "framework": training_of(self._rank).source is StepSource.FRAMEWORK,
             "metrics": {name: value for name, value in self._metrics.items() if "loss" not in name.lower()},
-            "state": digest_parameters(models.values()) | (of_optimizers or {}),
+            "state": digest_parameters(models.values()) | (optimizer_digests or {}),
         }
+
         self._metrics = {}
         self._rates = []
         self._updates = []
@@ -134,6 +145,7 @@ class Trace:
             self._wait_for_stop()
 
     def _take_weights(self, step: int) -> dict[str, ModelDigest]:
+        """Return the digests of all models, and write the names of their tensors to the trace if those are new."""
         if is_capturing():
             return {}
         models = self._weights.take(search=step + self.offset == self._last_step)
@@ -156,7 +168,10 @@ class Trace:
         return 1
 
     def _wait_for_stop(self) -> NoReturn:
-        """Leaving the loop would run the rest of the script, such as an upload, on an unfinished model."""
+        """Wait until the drill stops this rank.
+
+        Leaving the loop would run the rest of the script, such as an upload, on an unfinished model.
+        """
         self._write({"waits": True})
         while True:
             with suppress(KeyboardInterrupt):
@@ -165,14 +180,14 @@ class Trace:
 
     def record_final_state(self, step: int, shards: Sequence[Shard], values: Mapping[str, Any]) -> None:
         """Record a digest of each tensor and value that a Session has after `step`."""
-        found: dict[str, str] = {}
+        digests: dict[str, str] = {}
         for shard in shards:
             host = on_cpu(shard.local)
-            found[shard.key] = hashlib.new(_DIGEST, view_of(host)).hexdigest()
+            digests[shard.key] = hashlib.new(_DIGEST, view_of(host)).hexdigest()
         for name, value in values.items():
             text = json.dumps(value, sort_keys=True, default=repr)
-            found[f"{name} (values)"] = hashlib.new(_DIGEST, text.encode()).hexdigest()
-        self._write({"ended": step, "state": found})
+            digests[f"{name} (values)"] = hashlib.new(_DIGEST, text.encode()).hexdigest()
+        self._write({"ended": step, "state": digests})
 
     def _write(self, line: dict[str, Any]) -> None:
         try:

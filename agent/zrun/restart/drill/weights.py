@@ -97,12 +97,13 @@ class AllWeights:
             if (module := reference()) is not None:
                 with self._unread_on_error(type(module).__name__):
                     models.append(_describe(module, trained))
+
         models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))
         seen: set[int] = set()
         for label, tensors, buffers in (*models, _Model(OUTSIDE_MODULES, optimized)):
-            if new := {name: tensor for name, tensor in tensors.items() if id(tensor) not in seen}:
-                seen.update(map(id, new.values()))
-                yield _Model(label, new, buffers)
+            if unseen_tensors := {name: tensor for name, tensor in tensors.items() if id(tensor) not in seen}:
+                seen.update(map(id, unseen_tensors.values()))
+                yield _Model(label, unseen_tensors, buffers)
 
     def _digest(self, model: _Model) -> ModelDigest:
         plain: dict[str, torch.Tensor] = {}
@@ -112,11 +113,12 @@ class AllWeights:
                     self.unread.add(f"{model.label}: {path}")
                 else:
                     plain[path] = part
+
         names = sorted(plain)
         sums = checksums([plain[name] for name in names])
-        parameters = _join(one for name, one in zip(names, sums, strict=True) if name not in model.buffers)
+        parameters = _join(checksum for name, checksum in zip(names, sums, strict=True) if name not in model.buffers)
         kind = model.label.removeprefix(UNTRAINED)
-        return ModelDigest(_join(sums), "".join(one[:2] for one in sums), names, parameters, kind)
+        return ModelDigest(_join(sums), "".join(checksum[:2] for checksum in sums), names, parameters, kind)
 
 
 def digest_parameters(models: Collection[ModelDigest]) -> dict[str, str]:
@@ -145,8 +147,10 @@ def _join(sums: Iterable[str]) -> str:
 
 def _describe(module: Any, trained: set[int]) -> _Model:
     index = index_module(module)
-    tensors: dict[str, Any] = {name: one for name, one in index.parameters.items() if id(one) not in index.segments}
-    tensors |= {f"partition {number}": one.tensor for number, one in enumerate(index.partitions)}
+    tensors: dict[str, Any] = {
+        name: parameter for name, parameter in index.parameters.items() if id(parameter) not in index.segments
+    }
+    tensors |= {f"partition {number}": partition.tensor for number, partition in enumerate(index.partitions)}
     is_trained = bool(index.adapters) or not trained.isdisjoint(map(id, index.parameters.values()))
     kind = type(index.modules[""]).__name__
     return _Model(kind if is_trained else f"{UNTRAINED}{kind}", tensors | index.buffers, index.buffers.keys())

@@ -25,7 +25,7 @@ _SHIELDS: Final = {
     ("torchdata.stateful_dataloader.worker", "_worker_loop"): shield.shield_worker,
     ("multiprocessing.managers", "_run_server"): shield.shield_manager,
 }
-"""By the module and name of the function that a process runs."""
+"""The function that shields a process, by the module and name of the function that the process runs."""
 _UNBLOCK: Final = "import signal; signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])"
 _SET_UP: Final = """
 try:
@@ -43,6 +43,8 @@ _shielded: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
 
 @dataclass(frozen=True)
 class _PickledCode:
+    """Runs `code` in the process that unpickles it."""
+
     code: str
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -93,7 +95,10 @@ def _after_fork() -> None:
 
 
 def _before_kill(_event: str, arguments: tuple[Any, ...]) -> None:
-    """This opens no file, because a loader often ends for the very reason that the rank has too many open."""
+    """Send END_SIGNAL ahead of the rank's own SIGTERM to a shielded process, so that it does end.
+
+    This opens no file, because a loader often ends for the very reason that the rank has too many open.
+    """
     pid, number = arguments
     child = _shielded.get(pid)
     if number == signal.SIGTERM and child is not None and child.returncode is None:

@@ -23,7 +23,7 @@ Pack = Sequence[torch.Tensor]
 _HASHED_WHOLE: Final = 16 << 10
 _WORD: Final = 8
 _BLOCK_BYTES: Final = 512 << 10
-"""For each thread. It fits the second-level cache of a core."""
+"""The size of a block for each thread. It fits the second-level cache of a core."""
 _PER_TRANSFER: Final = 128
 """Packs whose sums share one device-to-host transfer."""
 _PACK_BYTES: Final = 16 << 20
@@ -40,18 +40,18 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
     unfilled: dict[tuple[torch.dtype, int], tuple[list[int], int]] = {}
     for index, tensor in enumerate(tensors):
         dtype = tensor.dtype
-        small = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
-        if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > small:
+        size_limit = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
+        if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > size_limit:
             packs.append([index])
             continue
         kind = dtype, tensor.get_device()
-        pack, used = unfilled.get(kind, (None, 0))
-        if pack is None or used + size > _PACK_BYTES:
+        pack, used_bytes = unfilled.get(kind, (None, 0))
+        if pack is None or used_bytes + size > _PACK_BYTES:
             pack = []
-            used = 0
+            used_bytes = 0
             packs.append(pack)
         pack.append(index)
-        unfilled[kind] = pack, used + size
+        unfilled[kind] = pack, used_bytes + size
     return packs
 
 
@@ -88,7 +88,10 @@ class Checksums:
             self._on_device.append((torch.cat([*summaries.values()]), sizes))
 
     def result(self) -> list[str]:
-        """Waits for the current stream. On another stream than the constructor's, the sums must have finished."""
+        """Return the checksums.
+
+        Waits for the current stream. On another stream than the constructor's, the sums must have finished.
+        """
         while self._on_device:
             joined, sizes = self._on_device.pop()
             for index, summary in zip(sizes, torch.split(joined.cpu(), [*sizes.values()]), strict=True):
@@ -104,16 +107,18 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[str]:
 def pack_checksums(tensors: Sequence[torch.Tensor]) -> list[str]:
     """For each tensor, the checksum of its pack. Waits for the current stream."""
     packs = find_packs(tensors)
-    found = Checksums([[tensors[index] for index in pack] for pack in packs]).result()
-    by_index = {index: checksum for pack, checksum in zip(packs, found, strict=True) for index in pack}
+    pack_sums = Checksums([[tensors[index] for index in pack] for pack in packs]).result()
+    by_index = {index: checksum for pack, checksum in zip(packs, pack_sums, strict=True) for index in pack}
     return [by_index[index] for index in range(len(tensors))]
 
 
 def _summary(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the bytes to hash: all those of a small tensor, or else its column sums, row sums and leftover bytes."""
     plain = dense(tensor).resolve_conj().resolve_neg().contiguous()
     data = plain.as_strided((plain.numel(),), (1,)).view(torch.uint8)
     if data.numel() <= _HASHED_WHOLE:
         return data
+
     if data.storage_offset() % _WORD:
         data = data.clone()
     words = data.numel() // _WORD

@@ -29,7 +29,7 @@ def averages_gradients(ddp: DistributedDataParallel) -> bool:
 def _modules(hook: Any) -> list[str]:
     """Return the modules that define a hook and any hook in its closure (as with fp16_compress_wrapper)."""
     cells = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
-    return [str(getattr(found, "__module__", "")) for found in (hook, *cells) if callable(found)]
+    return [str(getattr(function, "__module__", "")) for function in (hook, *cells) if callable(function)]
 
 
 def list_states(ddp: DistributedDataParallel) -> list[Any]:
@@ -39,11 +39,12 @@ def list_states(ddp: DistributedDataParallel) -> list[Any]:
 
 def unknown_state(ddp: DistributedDataParallel) -> str | None:
     """Return the class name of a hook state that cannot be saved, or None."""
-    found = [type(state).__qualname__ for _, state in ddp._comm_hooks if _kind(state) == "unknown"]  # noqa: SLF001
-    return found[0] if found else None
+    class_names = [type(state).__qualname__ for _, state in ddp._comm_hooks if _kind(state) == "unknown"]  # noqa: SLF001
+    return class_names[0] if class_names else None
 
 
 def _kind(state: Any) -> str:
+    """Classify a hook's state: "none", PowerSGD's ("power"), one with its "own" state_dict(), or "unknown"."""
     if state is None or isinstance(state, dist.ProcessGroup):
         return "none"
     if f"{type(state).__module__}.{type(state).__qualname__}" == _POWER_SGD:

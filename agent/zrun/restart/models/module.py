@@ -55,11 +55,11 @@ class ModuleIndex:
     @cached_property
     def segments(self) -> dict[int, list[tuple[torch.Tensor, Segment]]]:
         """Where the data of each partitioned parameter is, by its id."""
-        found: dict[int, list[tuple[torch.Tensor, Segment]]] = {}
+        segments_by_id: dict[int, list[tuple[torch.Tensor, Segment]]] = {}
         for partition in self.partitions:
             for segment in partition.segments:
-                found.setdefault(id(segment.parameter), []).append((partition.tensor, segment))
-        return found
+                segments_by_id.setdefault(id(segment.parameter), []).append((partition.tensor, segment))
+        return segments_by_id
 
     @cached_property
     def pending_dtypes(self) -> dict[int, torch.dtype]:
@@ -86,12 +86,12 @@ class ModuleIndex:
 
     def put(self, name: str, buffer: torch.Tensor | None) -> None:
         """Replace or register a buffer. None clears it."""
-        prefix, _, own = name.rpartition(".")
+        prefix, _, attribute = name.rpartition(".")
         module = self.modules[prefix]
-        if own in module._buffers:  # noqa: SLF001 - register_buffer() refuses names that are taken
-            module._buffers[own] = buffer  # noqa: SLF001
+        if attribute in module._buffers:  # noqa: SLF001 - register_buffer() refuses names that are taken
+            module._buffers[attribute] = buffer  # noqa: SLF001
         else:
-            module.register_buffer(own, buffer)
+            module.register_buffer(attribute, buffer)
         self.buffers.pop(name, None)
         if buffer is not None:
             self.buffers[name] = buffer
@@ -114,73 +114,75 @@ class _EnclosingDdp:
         self._keeps_equal = has_all_ranks and averages_gradients(ddp)
 
     def keeps(self, name: str) -> bool:
+        """Return whether DDP keeps the tensor of this name equal on all ranks."""
         return self._keeps_equal and name.removeprefix(self._prefix) not in self.ddp.parameters_to_ignore
 
 
 def _take_module(
-    found: ModuleIndex, seen: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, seen: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     """Add a module and those below it. `seen` has the first name of each tensor by its id."""
-    if (wrapper := found.modules.get(name)) is not None:
-        found.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
-    found.modules[name] = module
+    if (wrapper := index.modules.get(name)) is not None:
+        index.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
+    index.modules[name] = module
     adapter = adapter_of(module)
     if adapter is not None:
-        found.adapters[f"{name}<{len(found.adapters)}>" if name in found.adapters else name] = adapter
+        index.adapters[f"{name}<{len(index.adapters)}>" if name in index.adapters else name] = adapter
         for owner, attribute, parameter in adapter.parameters():
-            found.replaced.setdefault(id(owner), {})[attribute] = parameter
+            index.replaced.setdefault(id(owner), {})[attribute] = parameter
 
-    _take_parameters(found, seen, name, module, ddp)
-    _take_buffers(found, seen, name, module, ddp)
+    _take_parameters(index, seen, name, module, ddp)
+    _take_buffers(index, seen, name, module, ddp)
     if type(module).get_extra_state is not nn.Module.get_extra_state:
-        found.extra[name] = module
+        index.extra[name] = module
 
     if isinstance(module, DistributedDataParallel):
-        found.ddp[name] = module
-        _take_module(found, seen, name, module.module, _EnclosingDdp(module, name))
+        index.ddp[name] = module
+        _take_module(index, seen, name, module.module, _EnclosingDdp(module, name))
         return
     prefix = f"{name}." if name else ""
     for child_name, child in module.named_children():
         wrapper_only = child_name in _WRAPPED or (adapter is not None and child_name == adapter.wrapped)
-        _take_module(found, seen, name if wrapper_only else prefix + child_name, child, ddp)
+        _take_module(index, seen, name if wrapper_only else prefix + child_name, child, ddp)
 
 
 def _take_parameters(
-    found: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     parameters: Iterable[tuple[str, nn.Parameter | None]]
     parameters = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
-    if replaced := found.replaced.get(id(module)):  # these come first, because FSDP reorders the registered ones
-        parameters = [*replaced.items(), *(item for item in parameters if item[0] not in replaced)]
-    for own, parameter in parameters:
+    if replaced := index.replaced.get(id(module)):  # these come first, because FSDP reorders the registered ones
+        parameters = [*replaced.items(), *(entry for entry in parameters if entry[0] not in replaced)]
+
+    for attribute, parameter in parameters:
         if parameter is None:
             continue
-        name = f"{prefix}.{own}" if prefix else own
+        name = f"{prefix}.{attribute}" if prefix else attribute
         if id(parameter) in seen:
             if seen[id(parameter)] != name:
-                found.aliases[name] = seen[id(parameter)]
+                index.aliases[name] = seen[id(parameter)]
             continue
         seen[id(parameter)] = name
-        found.parameters[name] = parameter
+        index.parameters[name] = parameter
         if ddp is not None and ddp.keeps(name):
-            found.synced.add(name)
+            index.synced.add(name)
 
 
 def _take_buffers(
-    found: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
-    for own, buffer in module._buffers.items():  # noqa: SLF001 - the only way to see which ones persist
-        name = f"{prefix}.{own}" if prefix else own
-        if own in module._non_persistent_buffers_set:  # noqa: SLF001 - as state_dict does
-            found.non_persistent[name] = (module._buffers, own)  # noqa: SLF001 - as above
+    for attribute, buffer in module._buffers.items():  # noqa: SLF001 - the only way to see which ones persist
+        name = f"{prefix}.{attribute}" if prefix else attribute
+        if attribute in module._non_persistent_buffers_set:  # noqa: SLF001 - as state_dict does
+            index.non_persistent[name] = (module._buffers, attribute)  # noqa: SLF001 - as above
             continue
         if buffer is None:
             continue
         if id(buffer) in seen:
             if seen[id(buffer)] != name:
-                found.aliases[name] = seen[id(buffer)]
+                index.aliases[name] = seen[id(buffer)]
             continue
         seen[id(buffer)] = name
-        found.buffers[name] = buffer
+        index.buffers[name] = buffer
         if ddp is not None and ddp.ddp.broadcast_buffers and ddp.keeps(name):
-            found.broadcast.add(name)
+            index.broadcast.add(name)

@@ -43,32 +43,36 @@ class NonPersistentBuffers:
         return {name: buffer for name, buffer in buffers.items() if name not in self._unchanged}
 
     def load(self, model: ModuleIndex, saved: Mapping[str, torch.Tensor | None], *, are_placed: bool = False) -> None:
-        """Unless the saved buffers `are_placed`, each goes to the device of the present one, or of the model."""
+        """Restore the buffers that `changed` has returned.
+
+        Unless the saved buffers `are_placed`, each goes to the device of the present one, or of the model.
+        """
         for name, value in saved.items():
-            prefix, _, own = name.rpartition(".")
+            prefix, _, attribute = name.rpartition(".")
             module = model.modules.get(prefix)
-            if module is None or (name not in model.non_persistent and hasattr(module, own)):
+            if module is None or (name not in model.non_persistent and hasattr(module, attribute)):
                 continue
             self._unchanged.pop(name, None)
-            current = getattr(module, own, None)
+            current = getattr(module, attribute, None)
             buffer = value
             if value is not None and not are_placed:
                 buffer = value.to(model.device if current is None else current.device)
             if buffer is not None and current is not None and _can_fill(current, buffer):
                 current.detach().copy_(buffer)
             else:
-                module.register_buffer(own, buffer, persistent=False)
+                module.register_buffer(attribute, buffer, persistent=False)
 
 
 def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
-    same = (current.shape, current.dtype, current.device) == (value.shape, value.dtype, value.device)
-    return same and 0 not in current.stride() and not current.is_inference()
+    """Return whether `value` can be copied into `current`. An expanded tensor, with a stride of 0, cannot take it."""
+    has_same_form = (current.shape, current.dtype, current.device) == (value.shape, value.dtype, value.device)
+    return has_same_form and 0 not in current.stride() and not current.is_inference()
 
 
 def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
     """Return the buffers that a checkpoint can hold; the audit watches the others."""
-    found = {name: buffers.get(own) for name, (buffers, own) in model.non_persistent.items()}
-    return {name: buffer for name, buffer in found.items() if is_tracked(buffer)}
+    buffers_by_name = {name: buffers.get(attribute) for name, (buffers, attribute) in model.non_persistent.items()}
+    return {name: buffer for name, buffer in buffers_by_name.items() if is_tracked(buffer)}
 
 
 def is_tracked(buffer: torch.Tensor | None) -> bool:

@@ -22,16 +22,20 @@ def local_optimizer(optimizer: Optimizer) -> Optimizer:
 
 def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
     """Return the optimizers and all that they hold in attributes (SAM, Lookahead), each once, outermost first."""
-    found = list(optimizers.items())
-    seen = {id(optimizer) for _, optimizer in found}
-    for name, optimizer in found:  # grows during the iteration
+    named_optimizers = list(optimizers.items())
+    seen = {id(optimizer) for _, optimizer in named_optimizers}
+    for name, optimizer in named_optimizers:  # grows during the iteration
         for attribute, value in vars(local_optimizer(optimizer)).items():
             members = {attribute: value}
             if isinstance(value, (list, tuple, dict)) and attribute != "state":
-                items = value.values() if isinstance(value, dict) else value
-                members = {f"{attribute}.{i}": item for i, item in enumerate(items) if isinstance(item, Optimizer)}
+                elements = value.values() if isinstance(value, dict) else value
+                members = {
+                    f"{attribute}.{index}": element
+                    for index, element in enumerate(elements)
+                    if isinstance(element, Optimizer)
+                }
             for label, member in members.items():
                 if isinstance(member, Optimizer) and id(member) not in seen:
                     seen.add(id(member))
-                    found.append((f"{name}/inner:{label}", member))
-    return dict(found)
+                    named_optimizers.append((f"{name}/inner:{label}", member))
+    return dict(named_optimizers)

@@ -14,7 +14,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume.settings import SHAPES
 
 _KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
-"""From the most specific to the least."""
+"""The attributes by which calls are matched, besides the signature, from the most specific to the least."""
 _COUNTER: Final = re.compile(r"\d+")
 _VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
 """A tool such as ms-swift numbers the folders that it names after the time."""
@@ -24,6 +24,8 @@ _TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
 
 @dataclass(frozen=True, slots=True)
 class Call:
+    """What identifies one call of `train()` or `fit()`. The ledger stores these fields."""
+
     directory: str
     site: str
     """The files and lines of the user's code that lead to the call."""
@@ -48,6 +50,8 @@ class Call:
 
 @dataclass(slots=True)
 class TrainingRecord:
+    """What the ledger has of one training, over all attempts that have run it."""
+
     id: str
     call: Call
     finished: bool = False
@@ -61,15 +65,17 @@ class TrainingRecord:
 
 def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     """Return the trainings that `rank` led."""
-    found: dict[str, TrainingRecord] = {}
+    trainings: dict[str, TrainingRecord] = {}
     owners: dict[str, TrainingRecord] = {}
-    completed: dict[str, int] = {}
+    last_saved_index: dict[str, int] = {}
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
-            found.setdefault(entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested)).call = call
-            found[entry["id"]].settings |= call.settings
-        elif (training := found.get(entry.get("id", ""))) is None:
+            trainings.setdefault(
+                entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested)
+            ).call = call
+            trainings[entry["id"]].settings |= call.settings
+        elif (training := trainings.get(entry.get("id", ""))) is None:
             continue
         elif entry["event"] == "settings":
             training.settings |= entry["settings"]
@@ -78,28 +84,29 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
         elif entry["event"] == "rolled-back":
             training.finished = False
             training.checkpoints = []
-            completed = {path: index for path, index in completed.items() if owners[path] is not training}
+            last_saved_index = {path: index for path, index in last_saved_index.items() if owners[path] is not training}
         elif entry["event"] in {"saving", "saved"}:
             if owners.get(entry["path"]) is not training:
-                completed.pop(entry["path"], None)
+                last_saved_index.pop(entry["path"], None)
             training.checkpoints.append(entry)
             if entry["event"] == "saved":
-                completed[entry["path"]] = len(training.checkpoints) - 1
+                last_saved_index[entry["path"]] = len(training.checkpoints) - 1
             owners[entry["path"]] = training
-    for training in found.values():
+
+    for training in trainings.values():
         training.checkpoints = [  # without the entries that a later save to the same path supersedes
             entry
             for index, entry in enumerate(training.checkpoints)
-            if owners[entry["path"]] is training and index >= completed.get(entry["path"], 0)
+            if owners[entry["path"]] is training and index >= last_saved_index.get(entry["path"], 0)
         ]
-    return list(found.values())
+    return list(trainings.values())
 
 
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
     """Return `call` as an earlier attempt recorded it, if its lines have moved or the number of ranks has changed."""
     call = _with_earlier_shards(call, earlier)
-    same = [one.call.site for one in earlier if call.lines and one.call.lines == call.lines]
-    return replace(call, site=same[0]) if same else call
+    earlier_sites = [training.call.site for training in earlier if call.lines and training.call.lines == call.lines]
+    return replace(call, site=earlier_sites[0]) if earlier_sites else call
 
 
 def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
@@ -124,15 +131,22 @@ def match(
     """
     if (trial := _trial_of_search(call, earlier, taken)) is not None:
         return trial, []
+
     for key in _KEYS:
-        found = [t for t in earlier if all(getattr(t.call, n) == getattr(call, n) for n in ("signature", *key))]
-        free = [training for training in found if training.id not in taken]
-        if len(found) == len(free) == 1 and key == _KEYS[0] and _may_be_next_iteration(call, free[0], earlier):
-            return None, free
-        if len(found) == len(free) == 1 and (key == _KEYS[0] or not free[0].finished or _has_moved(call, free[0])):
-            return free[0], []
-        if found:
-            return None, [training for training in free if not training.finished]
+        matches = [
+            training
+            for training in earlier
+            if all(getattr(training.call, name) == getattr(call, name) for name in ("signature", *key))
+        ]
+        untaken = [training for training in matches if training.id not in taken]
+        if len(matches) == len(untaken) == 1 and key == _KEYS[0] and _may_be_next_iteration(call, untaken[0], earlier):
+            return None, untaken
+        if len(matches) == len(untaken) == 1 and (
+            key == _KEYS[0] or not untaken[0].finished or _has_moved(call, untaken[0])
+        ):
+            return untaken[0], []
+        if matches:
+            return None, [training for training in untaken if not training.finished]
     edited = replaced(call, earlier, taken)
     same_model = edited is not None and edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
     return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
@@ -144,26 +158,33 @@ def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Colle
     A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
     The first call shows which, provided that these two trials differ. From then on, the order tells equal ones apart.
     """
-    trials = [one for one in earlier if (one.call.site, one.call.directory) == (call.site, call.directory)]
+    trials = [
+        training for training in earlier if (training.call.site, training.call.directory) == (call.site, call.directory)
+    ]
     if len(trials) < 2 or trials[-1].finished or trials[-1].id in taken:
         return None
-    equal = [one for one in trials if (one.call.signature, one.call.settings) == (call.signature, call.settings)]
-    equal = [one for one in equal if one.call.seed == call.seed] or equal
-    position = sum(one.id in taken for one in trials)
-    has_new_calls = not set(taken) <= {one.id for one in earlier}
-    is_in_order = not has_new_calls and all(one.id in taken for one in trials[:position])
-    may_have_skipped = position == 0 and trials[-1] in equal
-    if is_in_order and trials[position] in equal and not may_have_skipped:
+
+    equal_trials = [
+        trial for trial in trials if (trial.call.signature, trial.call.settings) == (call.signature, call.settings)
+    ]
+    equal_trials = [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
+
+    position = sum(trial.id in taken for trial in trials)
+    has_new_calls = not set(taken) <= {training.id for training in earlier}
+    is_in_order = not has_new_calls and all(trial.id in taken for trial in trials[:position])
+
+    may_have_skipped = position == 0 and trials[-1] in equal_trials
+    if is_in_order and trials[position] in equal_trials and not may_have_skipped:
         return trials[position]
-    return trials[-1] if equal == trials[-1:] else None
+    return trials[-1] if equal_trials == trials[-1:] else None
 
 
 def is_same_folder(call: Call, before: Call, now: float) -> bool:
     """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
-    this = moments.mask_dates(call.directory, now - _DAY_S, now)
-    that = moments.mask_dates(before.directory, 0.0, now)
-    return call.directory == before.directory or _VERSION_BEFORE_TIME.sub("/", this) == _VERSION_BEFORE_TIME.sub(
-        "/", that
+    folder = moments.mask_dates(call.directory, now - _DAY_S, now)
+    earlier_folder = moments.mask_dates(before.directory, 0.0, now)
+    return call.directory == before.directory or _VERSION_BEFORE_TIME.sub("/", folder) == _VERSION_BEFORE_TIME.sub(
+        "/", earlier_folder
     )
 
 
@@ -172,8 +193,12 @@ def replaced(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[st
 
     A line that has trained before is in a library's loop, as in a search for hyperparameters.
     """
-    found = [one for one in earlier if one.call.site == call.site]
-    return found[0] if len(found) == 1 and not (call.in_loop or found[0].finished or found[0].id in taken) else None
+    same_site = [training for training in earlier if training.call.site == call.site]
+    return (
+        same_site[0]
+        if len(same_site) == 1 and not (call.in_loop or same_site[0].finished or same_site[0].id in taken)
+        else None
+    )
 
 
 def _has_moved(call: Call, training: TrainingRecord) -> bool:
@@ -182,10 +207,10 @@ def _has_moved(call: Call, training: TrainingRecord) -> bool:
     Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
     """
     before = training.call
-    renamed = set(call.directory.split("/")) - set(before.directory.split("/"))
+    new_parts = set(call.directory.split("/")) - set(before.directory.split("/"))
     same_words = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
-    counted = same_words and not any(map(_TIME.search, renamed))
-    return call.site == before.site and not (call.in_loop or counted)
+    is_counted = same_words and not any(map(_TIME.search, new_parts))
+    return call.site == before.site and not (call.in_loop or is_counted)
 
 
 def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:

@@ -46,6 +46,8 @@ class Lack(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
+    """Something that a training could resume from. Its `defect` and its `seal` are known once it is inspected."""
+
     path: Path
     step: int
     origin: Origin = Origin.OTHER
@@ -84,15 +86,23 @@ def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Ca
     The job's checkpoints are listed newest first. `request` has the one that the script asks for, and then those that
     may stand in for it. That is only the job's starting point.
     """
-    state = next((one for one in candidates if one.origin is Origin.STATE), None)
+    state = next((candidate for candidate in candidates if candidate.origin is Origin.STATE), None)
     # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
-    own = [one for one in candidates if one.origin is Origin.JOB and (state is None or one.attempt >= state.attempt)]
-    usable = [one for one in own if not one.defect] or [one for one in own if one.lacks is Lack.RANKS]
+    job_checkpoints = [
+        candidate
+        for candidate in candidates
+        if candidate.origin is Origin.JOB and (state is None or candidate.attempt >= state.attempt)
+    ]
+    usable = [candidate for candidate in job_checkpoints if not candidate.defect] or [
+        candidate for candidate in job_checkpoints if candidate.lacks is Lack.RANKS
+    ]
+
     if state is not None and (not usable or usable[0].step <= state.step):
         return state, NEWEST
     if not usable:
-        intact = {one.path: one for one in candidates if not one.defect}
+        intact = {candidate.path: candidate for candidate in candidates if not candidate.defect}
         return next((intact[path] for path in request if path in intact), None), "the job has saved nothing usable"
+
     newest = usable[0]
     lead = lead_needed(newest)
     if state is not None and lead is None:
@@ -120,21 +130,22 @@ def select(
         if source is None or source.origin is Origin.STATE or source.path in tried:
             break
         known[known.index(source)] = tried[source.path] = inspect(source)
-    failed = [one for one in tried.values() if one.defect and one != source]
-    skipped = [{"path": str(one.path), "reason": str(one.defect)} for one in failed]
+
+    failed = [candidate for candidate in tried.values() if candidate.defect and candidate != source]
+    skipped = [{"path": str(candidate.path), "reason": str(candidate.defect)} for candidate in failed]
     if source is None:
         return Selection(None, skipped=skipped)
     return Selection(source.path, source.step, source.seal, skipped, source.lacks, reason)
 
 
-def inspected(find_defect: DefectCheck, one: Candidate) -> Candidate:
+def inspected(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
     """Return the candidate with its defect. Raises OSError if the storage fails, which is no defect."""
     try:
-        return replace(one, defect=find_defect(one.path))
+        return replace(candidate, defect=find_defect(candidate.path))
     except CheckpointError as error:
-        return replace(one, defect=str(error))
+        return replace(candidate, defect=str(error))
     except reads.ABSENT as error:
-        return replace(one, defect=f"{error.filename or one.path}: {error.strerror or error}")
+        return replace(candidate, defect=f"{error.filename or candidate.path}: {error.strerror or error}")
 
 
 def inspected_for_resume(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
@@ -168,17 +179,17 @@ def newest_first(candidates: Sequence[Candidate]) -> list[Candidate]:
 def rename_skipped(chosen: Selection) -> list[str]:
     """Rename skipped checkpoints, because their steps will be saved again. Return a message for each. Rank 0 only."""
     messages: list[str] = []
-    for item in chosen.skipped:
-        path = Path(item["path"])
+    for skipped in chosen.skipped:
+        path = Path(skipped["path"])
         target = path.with_name(f"unusable-{path.name}.{secrets.token_hex(3)}")
         try:
-            beside = seal.seal_path(path)
+            seal_file = seal.seal_path(path)
             moves.move(path, target)
             if not target.is_dir():
-                beside.unlink(missing_ok=True)
-            messages.append(f"{path.name} was skipped ({item['reason']}) and renamed to {target.name}")
+                seal_file.unlink(missing_ok=True)
+            messages.append(f"{path.name} was skipped ({skipped['reason']}) and renamed to {target.name}")
         except OSError as error:
             messages.append(
-                f"{path.name} was skipped ({item['reason']}) and cannot be renamed: {error.strerror or error}"
+                f"{path.name} was skipped ({skipped['reason']}) and cannot be renamed: {error.strerror or error}"
             )
     return messages

@@ -35,5 +35,5 @@ def of_last_attempt(entries: Sequence[Entry], attempt: int) -> dict[Path, str]:
     """Return the checkpoints that `attempt` should pass over if it has a choice, each with its error."""
     if not env.get(env.RESTART_CAUSE).startswith("incident"):
         return {}
-    failed = (one for one in entries if one["event"] == _EVENT and one["attempt"] == attempt - 1)
-    return {Path(one["path"]): one["error"] for one in failed}
+    failures = (entry for entry in entries if entry["event"] == _EVENT and entry["attempt"] == attempt - 1)
+    return {Path(entry["path"]): entry["error"] for entry in failures}

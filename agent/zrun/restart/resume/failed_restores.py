@@ -55,6 +55,7 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
             is_known = any(earlier["error"] == entry["error"] for earlier in script_errors)
             return None if is_known else str(entry["error"])
 
+    # These faults leave no exception. They count only if the attempt before the restore had not ended in the same way.
     if fault not in _WITHOUT_EXCEPTION or any(entry["event"] == "stepped" for entry in previous):
         return None
     for entry in previous:

@@ -65,21 +65,34 @@ _USER_CODE: Final = user_code.UserCode(
 )
 _KILLED_WITHIN_S: Final = 60.0
 _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
+"""The ids of the trainings that this attempt has begun."""
 
 
 def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
     """Describe the `train()` or `fit()` call that is on the stack."""
     frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
     site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
+
     lazy = torch.nn.parameter.UninitializedParameter
-    shapes = [(name, tuple(p.shape)) for name, p in model.named_parameters() if not isinstance(p, lazy)]
-    signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
+    shapes = [
+        (name, tuple(parameter.shape))
+        for name, parameter in model.named_parameters()
+        if not isinstance(parameter, lazy)
+    ]
+    signature, shapes_digest = (
+        hashlib.sha256(repr(description).encode()).hexdigest()[:16] for description in ((shapes, rates), shapes)
+    )
     in_loop = any(map(_in_loop, frames))
+
     secrets = Redactor(env.select(current_rank().settings.secrets).values())
-    defining = {name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)}
-    defining[settings.SHAPES] = size
+    defining_settings = {
+        name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)
+    }
+    defining_settings[settings.SHAPES] = shapes_digest
     start = str(requested) if requested else None
-    return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed(), _digest_lines(frames))
+    return Call(
+        str(directory), site, signature, start, in_loop, defining_settings, torch.initial_seed(), _digest_lines(frames)
+    )
 
 
 def _digest_lines(frames: Iterable[FrameType]) -> str:
@@ -96,24 +109,29 @@ def _digest_lines(frames: Iterable[FrameType]) -> str:
 
 
 def _in_loop(frame: FrameType) -> bool:
-    """A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that."""
+    """Return whether the call that `frame` is making stands inside a loop.
+
+    A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that.
+    """
     kinds = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
+    # There is one position for each two bytes of bytecode: its first and last line, and its first and last column.
     _, line, _, column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
-    end = (line or frame.f_lineno, column or 0)
+    call_end = (line or frame.f_lineno, column or 0)
+
     nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))
-    loops = (one for one in nodes if isinstance(one, kinds))
-    return any((one.lineno, 0) <= end <= (one.end_lineno or 0, one.end_col_offset or 0) for one in loops)
+    loops = (node for node in nodes if isinstance(node, kinds))
+    return any((loop.lineno, 0) <= call_end <= (loop.end_lineno or 0, loop.end_col_offset or 0) for loop in loops)
 
 
 class Format(NamedTuple):
-    """A framework's checkpoints."""
+    """Says how to list and check the checkpoints of one framework."""
 
     framework: str
     to_candidate: Callable[[Path], Candidate]
     find_defect: DefectCheck
     is_usable: Callable[[Path], bool] = lambda _: False
-    """In spite of a defect, which is then that it lacks the files of some ranks."""
+    """Says whether a checkpoint with a defect can still be loaded, because it only lacks the files of some ranks."""
     lacks: Lack = Lack.NOTHING
     last_file: str = ""
     """The file that a save writes last, relative to the checkpoint."""
@@ -139,8 +157,8 @@ def _is_newest(requested: str | None, training: call_matching.TrainingRecord) ->
     saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
     ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
     regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
-    found = (*ahead, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
-    newest = {Path(entry["path"]).resolve() for entry in found}
+    entries = (*ahead, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    newest = {Path(entry["path"]).resolve() for entry in entries}
     return requested is not None and Path(requested).resolve() in newest
 
 
@@ -149,6 +167,10 @@ class FrameworkCheckpoints:
 
     The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and
     proposes a checkpoint to `choose_source`. Without zrun it records nothing and finds nothing.
+
+    A call goes through `propose`, then `resume_from` or `resume_elsewhere`, then `track_model`. It is inside `saving`
+    for each checkpoint, and ends with `finish` and `close`. A checkpoint's *stamp* is the size and time of its last
+    file, which show whether it has been replaced.
     """
 
     def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
@@ -162,16 +184,19 @@ class FrameworkCheckpoints:
         """Gets the error with which the call ends."""
         self.starting_points: set[Path] = set()
         """On the leader: the checkpoints that the script has asked for, in the first attempt and in this one."""
+
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
         self._extras = extra_saves_of(self._rank)
         self._regular: tuple[str, int, list[int] | None] | None = None
         """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
+
         if (tracker := hooks.current()) is not None:
             tracker.set_up_passed()
         self._tracker = tracker if leader and not handed_over(self._rank) else None
         self.format = checkpoints
         self.id = uuid.uuid4().hex
+
         self._newest: str | None = None
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
@@ -180,16 +205,19 @@ class FrameworkCheckpoints:
         self._saved_at: dict[Path, float] = {}
         """On the leader: the monotonic time at which each of them ended."""
         self._settings: Mapping[str, str] = {}
-        """On the leader: those of the interrupted training that this one continues or replaces."""
+        """On the leader: the settings of the interrupted training that this one continues or replaces."""
+
         self._chosen: Entry | None = None
         self._is_loading = False
         self._chooses = False
         self._was_finished = False
         self._unasked: Path | None = None
+        """The file that marks a run which has continued without the user asking for that, if this is one."""
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
         self._verifier = verifier_of(self._rank)
         self._verifier.use_model(None)  # the previous training may have ended with an exception
+
         if self._tracker is not None:
             with self._guard:
                 self._begin(self._tracker, call())
@@ -199,18 +227,21 @@ class FrameworkCheckpoints:
         return list(self._entries)
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
+        """On the leader: find the earlier training that `call` continues, take over its checkpoints, and record it."""
         taken = _taken.setdefault(tracker, set())
         self._unasked = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
         earlier = call_matching.replay(tracker.entries, self._rank.rank)
         call = call_matching.follow_edits(call, earlier)
         self._call = call
-        training, possible = call_matching.match(call, earlier, taken)
+        training, possible_trainings = call_matching.match(call, earlier, taken)
+
         if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
             self._settings = before.settings
             if self._unasked and not call_matching.is_same_folder(call, before.call, time.time()):
                 self._refuse(self._unasked, f"the output folder was {before.call.directory}, not {call.directory}")
         text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
         self._compare(call.settings, text if training else "")
+
         if training is not None:
             self.id = training.id
             self._was_finished = training.finished
@@ -218,9 +249,15 @@ class FrameworkCheckpoints:
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
             for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
                 self._entries.setdefault(Path(entry["path"]), entry)
-        saved = [e for t in ([training] if training else possible) for e in t.checkpoints if e["event"] == "saved"]
+        saved = [
+            entry
+            for record in ([training] if training else possible_trainings)
+            for entry in record.checkpoints
+            if entry["event"] == "saved"
+        ]
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
+
         self._record("training", call=asdict(call))
         taken.add(self.id)
         self._extras.training = self.id
@@ -230,7 +267,10 @@ class FrameworkCheckpoints:
         sources.writes_to(Path(call.directory))
 
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
-        """A difference ends a run that continues unasked."""
+        """Warn if the settings differ from those of the interrupted training.
+
+        A difference ends a run that continues unasked.
+        """
         if not (edits := settings.differences(self._settings, now)):
             return
         if self._unasked:
@@ -271,13 +311,15 @@ class FrameworkCheckpoints:
         if self._tracker is None or self._guard.disabled:
             return None
         taken = _taken[self._tracker]
-        earlier = {one.id: one for one in call_matching.replay(self._tracker.entries, self._rank.rank)}
+        earlier = {training.id: training for training in call_matching.replay(self._tracker.entries, self._rank.rank)}
         saved = earlier.get(saved_id or "") if saved_id not in taken else None
         call = self._call
+
         if saved is None:
             return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
         if self.id in earlier:
             return TrainingMatch.REPEATS
+
         if saved.finished:
             # This may be the next stage, or else the same training after an edit that has hidden that.
             is_first = taken.isdisjoint(earlier)
@@ -313,11 +355,11 @@ class FrameworkCheckpoints:
         return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
 
     def _inspect(self, candidate: Candidate) -> Candidate:
-        found = chooser.inspected(self.format.find_defect, candidate)
-        if found.defect:
+        checkpoint = chooser.inspected(self.format.find_defect, candidate)
+        if checkpoint.defect:
             with suppress(*reads.ABSENT):
-                return replace(found, lacks=Lack.RANKS) if self.format.is_usable(found.path) else found
-        return replace(found, lacks=self.format.lacks)
+                return replace(checkpoint, lacks=Lack.RANKS) if self.format.is_usable(checkpoint.path) else checkpoint
+        return replace(checkpoint, lacks=self.format.lacks)
 
     def newest_step(self) -> int:
         """On the leader: the step of `newest_save`, or 0."""
@@ -376,7 +418,10 @@ class FrameworkCheckpoints:
         self._chooses = True
 
     def _is_unchanged(self, entry: Entry) -> bool:
-        """A `saving` entry has the stamp from before a save whose end was not recorded."""
+        """Return whether the entry's path still holds the checkpoint that this save has written.
+
+        A `saving` entry has the stamp from before a save whose end was not recorded.
+        """
         stamp = self._stamp_for_resume(entry["path"])
         if entry["event"] == "saved":
             return stamp is not None and stamp == entry["stamp"]
@@ -407,6 +452,7 @@ class FrameworkCheckpoints:
         return self._guard.wrap(self._propose)(state)
 
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
+        """Select the best source, and select again if that needs another number of ranks or has just failed."""
         assert self._tracker is not None
         chosen = self._select_for_resume(state)
         misfits = set(filter(self._needs_other_size, self._entries))
@@ -414,6 +460,7 @@ class FrameworkCheckpoints:
             chosen = self._replace_misfit(chosen, self._select_for_resume(state, without=misfits))
         if state is not None and chosen.path == state.path:
             chosen = self._avoid_failed_state(self._tracker, state, misfits) or chosen
+
         failed = failed_loads.of_last_attempt(self._tracker.entries, self._rank.attempt)
         failed = {path: error for path, error in failed.items() if path not in misfits}
         if chosen.path in failed:
@@ -421,6 +468,7 @@ class FrameworkCheckpoints:
             if other.path is not None:
                 self._rank.warn(f"ignoring {chosen.path}, because loading it has raised {failed[chosen.path]}")
                 chosen = other
+
         if state is not None and chosen.path == state.path:
             return None, chosen.reason
         for skipped in chosen.skipped:
@@ -505,10 +553,12 @@ class FrameworkCheckpoints:
         chosen = self._chosen or {}
         if chosen.get("finished"):
             self._report_lacks()
+
         with self._guard:  # a load overwrites the groups, but not the defaults
-            defaults = settings.of_groups((getattr(one, "defaults", {}) for one in optimizers), "optimizer")
+            defaults = settings.of_groups((getattr(optimizer, "defaults", {}) for optimizer in optimizers), "optimizer")
             self.optimizers_built(defaults, restored=bool(chosen))
             self._give_way_to_unfinished_run(defaults)
+
         if chosen.get("flags"):
             self._model = model()
             self._model.restore(chosen["flags"])
@@ -524,6 +574,7 @@ class FrameworkCheckpoints:
             )
 
     def _changes(self) -> dict[str, Any]:
+        """Return the ledger's fields that say what a checkpoint of this moment would omit."""
         changes = (self._model_guard.wrap(self._model.capture)() if self._model else None) or {}
         return {
             "flags": {key: changes[key] for key in FLAGS if key in changes},
@@ -542,6 +593,7 @@ class FrameworkCheckpoints:
         if path is None:
             yield
             return
+
         self._guard.wrap(self._replace_extra)()
         changes = self._changes() | ({} if step is None else {"step": step})
         changes |= self._rank.part(SizeTerms).describe()
@@ -550,6 +602,7 @@ class FrameworkCheckpoints:
         if (staged := staging.current()) is not None:
             path = str(staged.target)
             changes["extra"] = True
+
         before = self._stamp(path)
         self._record("saving", path=path, stamp=before, **changes)
         yield
@@ -568,17 +621,21 @@ class FrameworkCheckpoints:
             self._saved_at[Path(path)] = time.monotonic()
             sources.writes_to(Path(path).parent)
             newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
+            # The first operand puts the save at the front, and the last one replaces an older entry of its path.
             self._entries = newest | self._entries | newest
 
     def _replace_extra(self) -> None:
-        """Another rank or thread may still be writing the regular save, so this is tried again later."""
+        """Delete the extra saves that the newest regular save makes needless, if that is complete.
+
+        Another rank or thread may still be writing the regular save, so this is tried again later.
+        """
         if self._regular is None:
             return
         path, step, before = self._regular
         if names := self._extras.superseded_by(path, step):
             with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
-                found = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
-                if self._stamp(path) != before and not found.defect:
+                checkpoint = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
+                if self._stamp(path) != before and not checkpoint.defect:
                     self._extras.delete(names, step)
                     self._regular = None
 

@@ -19,7 +19,9 @@ FLAGS: Final = ("requires_grad", "training")
 
 
 class ModelChanges:
-    """Create it before the first step, with the model as the framework has wrapped it.
+    """Compares a model with how it began. `capture` returns the changes at a save, and `restore` applies them.
+
+    Create it before the first step, with the model as the framework has wrapped it.
 
     `training_mode` puts the modules into the mode that they train in. It is None if the framework sets the mode in
     every step.
@@ -44,10 +46,11 @@ class ModelChanges:
         """Return this rank's changes, which are empty for most models."""
         with (self._training_mode or nullcontext)():
             index = index_module(self.model)
-            now = _flags(index)
+            flags = _flags(index)
+
         changes: dict[str, Any] = {"buffers": self._buffers.changed(index)}
         for key in FLAGS if self._training_mode else ("requires_grad",):
-            changes[key] = {name: flag for name, flag in now[key].items() if flag != self._initial[key].get(name)}
+            changes[key] = {name: flag for name, flag in flags[key].items() if flag != self._initial[key].get(name)}
         if self._replicated:
             self._unsynced |= {name for name, flag in changes["requires_grad"].items() if flag}
         changes["parameters"] = {

@@ -14,14 +14,14 @@ _NAME: Final = "zrun-rank-"
 
 
 def write(checkpoint: Path, rank: int, value: Any) -> str:
-    """Return the file's digest, for the seal. Raises OSError."""
+    """Save `value` as this rank's file, and return its digest for the seal. Raises OSError."""
     torch.save(value, buffer := io.BytesIO())
     write_bytes(_path(checkpoint, rank), data := buffer.getvalue(), mode=0o666)
     return hashlib.sha256(data).hexdigest()
 
 
 def read(checkpoint: Path, rank: int, digest: str) -> Any:
-    """Raises OSError or CheckpointError."""
+    """Load the rank's file, which must have that digest. Raises OSError or CheckpointError."""
     data = (path := _path(checkpoint, rank)).read_bytes()
     if hashlib.sha256(data).hexdigest() != digest:
         raise CheckpointError(f"{path} does not match its digest")

@@ -25,8 +25,8 @@ _MAX_GROUPS: Final = 16
 
 
 def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
-    """Numbers, flags and single words, also from nested mappings and namespaces."""
-    found: dict[str, str] = {}
+    """Return the numbers, flags and single words among the arguments, also from nested mappings and namespaces."""
+    settings: dict[str, str] = {}
     for key, value in list(arguments.items())[:_MAX_SETTINGS]:
         name = f"{prefix}{key}"
         plain = value.value if isinstance(value, Enum) else value
@@ -34,26 +34,31 @@ def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, st
             continue
         is_word = type(plain) is str and _WORD.fullmatch(plain)
         if plain is None or isinstance(plain, bool) or _is_numeric(plain) or is_word:
-            found[name] = str(plain)
+            settings[name] = str(plain)
         elif name.count(".") < 3 and isinstance(plain, (Mapping, Namespace)):
-            found |= of_arguments(vars(plain) if isinstance(plain, Namespace) else plain, f"{name}.")
-    return found
+            settings |= of_arguments(vars(plain) if isinstance(plain, Namespace) else plain, f"{name}.")
+    return settings
 
 
 def of_groups(groups: Iterable[Mapping[str, Any]], kind: str = "group") -> dict[str, str]:
-    """Only the numbers, because flags such as `fused` may follow the hardware."""
-    numbered = zip(range(_MAX_GROUPS), groups, strict=False)
+    """Return the numbers in an optimizer's groups. Flags such as `fused` may follow the hardware, and are left out."""
+    numbered_groups = zip(range(_MAX_GROUPS), groups, strict=False)
     return {
-        f"{key} of {kind} {at}": str(one) for at, group in numbered for key, one in group.items() if _is_numeric(one)
+        f"{key} of {kind} {index}": str(value)
+        for index, group in numbered_groups
+        for key, value in group.items()
+        if _is_numeric(value)
     }
 
 
 def differences(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Describe up to three settings that both have, with different values. Return "" if there is none."""
     return "; ".join(
         [f"{key} was {old}, not {now[key]}" for key, old in before.items() if now.get(key, old) != old][:3]
     )
 
 
 def _is_numeric(value: Any) -> bool:
+    """Return whether this is a number, or a short sequence of numbers such as Adam's betas."""
     values = value if type(value) in {tuple, list} and 0 < len(value) <= 8 else [value]
-    return all(type(one) in {int, float} for one in values)
+    return all(type(element) in {int, float} for element in values)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 _FURTHEST: Final = 10_000
+"""The most steps between two checks."""
 _FURTHEST_S: Final = 120.0
 """The ranks check at least this often, because a deadline can move closer."""
 
@@ -39,13 +40,16 @@ class EveryEpochs:
         """Return whether to save. Call once at the end of each step."""
         if not self._every:
             return False
-        before = self._intervals
+        earlier_intervals = self._intervals
         self._intervals = self._completed() // self._every
-        return self._intervals > before
+        return self._intervals > earlier_intervals
 
 
 class Countdown:
-    """Tells all ranks at the same step that rank 0's `left_s` has run out."""
+    """Tells all ranks at the same step that rank 0's `left_s` has run out.
+
+    An exchange in every step would be slow. So each one also fixes the step of the next, from the pace so far.
+    """
 
     def __init__(
         self,
@@ -57,6 +61,7 @@ class Countdown:
         self._from_first = broadcast_from_rank_zero
         self._clock = clock
         self._last: tuple[int, float] | None = None
+        """The step and the time of the last check."""
         self._meet_at = 0
 
     def due(self, step: int) -> bool:
@@ -65,16 +70,16 @@ class Countdown:
             return False
         now = self._clock()
         left_s = self._left_s()
-        pace = None
+        step_s = None
         if self._last is not None and step > self._last[0]:
-            pace = (now - self._last[1]) / (step - self._last[0])
+            step_s = (now - self._last[1]) / (step - self._last[0])
         self._last = (step, now)
 
         # Check again after half the remaining time, so that a slowdown is noticed early enough.
         wait_s = min(left_s / 2, _FURTHEST_S)
-        ahead = 1 if not pace else max(1, min(_FURTHEST, int(wait_s / pace)))
-        is_due, ahead = self._from_first([left_s <= 0, ahead])
-        self._meet_at = step + ahead
+        steps_ahead = 1 if not step_s else max(1, min(_FURTHEST, int(wait_s / step_s)))
+        is_due, steps_ahead = self._from_first([left_s <= 0, steps_ahead])
+        self._meet_at = step + steps_ahead
         return bool(is_due)
 
 

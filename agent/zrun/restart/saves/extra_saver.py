@@ -34,6 +34,7 @@ class ExtraSaver(Saver):
         adapter = self._make_adapter()
         if self.on_any_rank(not adapter.enabled):
             return SaveStatus.NOT_SAVED
+
         outcome = save_extra(adapter, step, self.on_any_rank)
         if outcome.problem:
             rank.warn(

@@ -53,7 +53,8 @@ class ProgramSaver(Saver):
         self._training = training_of(rank)
         self._extras = extra_saves_of(rank)
         self._ranks: consensus.Consensus
-        """Once it is among the Training's savers."""
+        """The exchanges among the ranks, which `open` sets up."""
+
         self._step = 0
         """The program's number of the completed step."""
         self._saved: str | Path | None = None
@@ -142,6 +143,7 @@ class ProgramSaver(Saver):
             self._note_save(outcome.path)
             self._replace_extra()
             return SaveStatus.SAVED
+
         self._regular = None  # it may be the one that has failed
         if rank.rank == 0:
             error = next(iter(problems.values()))
@@ -158,6 +160,7 @@ class ProgramSaver(Saver):
         return outcome
 
     def _await_regular(self) -> ExtraSaveOutcome:
+        """Wait for the save that the program has made of this step anyway, which then serves the request."""
         self._extras.serves_user()  # so that no later extra save is taken for the user's
         lacks_path = self._rank.rank == 0 and not self._saved
         return ExtraSaveOutcome(
@@ -175,7 +178,7 @@ class ProgramSaver(Saver):
         """Return whether the disk has room to spare. Some programs never delete a checkpoint."""
         newest = Path(self._newest)
         with contextlib.suppress(OSError):
-            size = sum(one.stat().st_size for one in (newest, *newest.rglob("*"))) if self._newest else 0
+            size = sum(path.stat().st_size for path in (newest, *newest.rglob("*"))) if self._newest else 0
             if 0 <= free_bytes(newest) < _FREE_COPIES * size:
                 self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
                 return False

@@ -145,6 +145,7 @@ def _without_making_room() -> Iterator[None]:
 def _save_staged(
     adapter: StagedSaves, step: int, staging: Staging, on_any_rank: OnAnyRank, *, requested: bool
 ) -> ExtraSaveOutcome:
+    """Write the save under a hidden name, and publish it if every rank has succeeded. Collective."""
     rank = current_rank()
     leads = rank.rank == 0
 
@@ -169,6 +170,7 @@ def _save_staged(
         if on_any_rank(bool(problem := problem_of(part))):
             staging.abandon()
             return ExtraSaveOutcome(problem=problem)
+
     has_published = leads or staging.publish_own(step, requested=requested)
     if has_published:
         staging.clean_up()
@@ -184,6 +186,7 @@ def _save_staged(
 def _save_shielded(
     adapter: SaveAdapter, step: int, shield: Shield, on_any_rank: OnAnyRank, *, requested: bool
 ) -> ExtraSaveOutcome:
+    """Force the program's own save, and undo its changes to the files if it fails on any rank. Collective."""
     extras = extra_saves_of(current_rank())
     leads = extras.rank.rank == 0
     path = ""
@@ -196,8 +199,9 @@ def _save_shielded(
 
     problem = problem_of(write) or (NOT_SAVED if leads and not path else "")
     if on_any_rank(bool(problem)):
-        undoing = problem_of(shield.undo)
-        return ExtraSaveOutcome(problem=problem or undoing)
+        undo_problem = problem_of(shield.undo)
+        return ExtraSaveOutcome(problem=problem or undo_problem)
+
     problem = problem_of(shield.release)
     # Any other name may be that of the program's only checkpoint, or of the folder with all of them.
     is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))

@@ -30,7 +30,7 @@ class OtherSave(NamedTuple):
 
     step: int
     ended_at: float | None
-    """By the SaveClock's clock. None if an earlier attempt has written it."""
+    """When the save ended, by the SaveClock's clock. None if an earlier attempt has written it."""
 
 
 class SaveClock:

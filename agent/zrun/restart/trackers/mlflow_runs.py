@@ -23,6 +23,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class _Runs:
+    """Wraps MLflow's client. `create` reopens an earlier attempt's run, and `log` allows for its old parameters."""
+
     def __init__(self, rank: RankContext, guard: Guard) -> None:
         self._rank = rank
         self._guard = guard
@@ -35,12 +37,13 @@ class _Runs:
             return original(client, *args, **kwargs)
         key = previous = run = None
         with self._guard:
-            given = inspect.signature(original).bind(client, *args, **kwargs).arguments
-            tags = given.get("tags") or {}
-            name = given.get("run_name") or tags.get("mlflow.runName")
-            key = f"{given['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
+            arguments = inspect.signature(original).bind(client, *args, **kwargs).arguments
+            tags = arguments.get("tags") or {}
+            name = arguments.get("run_name") or tags.get("mlflow.runName")
+            key = f"{arguments['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
             if previous := self._run_ids.previous(key):
                 run = self._reopen(client, previous)
+
         if run is None:
             run = original(client, *args, **kwargs)
         if key:
@@ -63,16 +66,19 @@ class _Runs:
         if self._old_params:
             with self._guard:
                 call = inspect.signature(original).bind(client, *args, **kwargs)
-                given = call.arguments
+                arguments = call.arguments
                 run_id = call.arguments["run_id"]
-                if "params" in given:
-                    given["params"] = [
-                        p for p in given["params"] if not self._tag_change(client, run_id, p.key, p.value)
+
+                if "params" in arguments:
+                    arguments["params"] = [
+                        parameter
+                        for parameter in arguments["params"]
+                        if not self._tag_change(client, run_id, parameter.key, parameter.value)
                     ]
-                elif "key" in given and self._tag_change(client, run_id, given["key"], given["value"]):
-                    if given.get("synchronous") is not False:
-                        return given["value"]
-                    given["value"] = self._old_params[run_id][given["key"]]  # the caller expects a future
+                elif "key" in arguments and self._tag_change(client, run_id, arguments["key"], arguments["value"]):
+                    if arguments.get("synchronous") is not False:
+                        return arguments["value"]
+                    arguments["value"] = self._old_params[run_id][arguments["key"]]  # the caller expects a future
                 args = call.args[1:]
                 kwargs = call.kwargs
         return original(client, *args, **kwargs)

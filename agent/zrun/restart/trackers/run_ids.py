@@ -29,7 +29,7 @@ def trackers_dir() -> Path:
 
 
 class RunIds:
-    """The runs of one tracker and rank, by key. Methods raise OSError."""
+    """Keeps the ids of one tracker's runs on one rank in a JSON file, by their `run_key`. Methods raise OSError."""
 
     def __init__(self, tracker: str, rank: int) -> None:
         self._path = trackers_dir() / f"{tracker}-rank-{rank}.json"
@@ -47,11 +47,11 @@ class RunIds:
     def record(self, key: str, run: str, replaces: str | None) -> None:
         """Record that this process has started `run`. `replaces` is what `previous` returned."""
         self._started.add(key)
-        known = self._read()
-        if run not in known.get(key, []):
-            known[key] = [*(other for other in known.get(key, []) if other != replaces), run]
+        runs_by_key = self._read()
+        if run not in runs_by_key.get(key, []):
+            runs_by_key[key] = [*(other for other in runs_by_key.get(key, []) if other != replaces), run]
             make_folder(self._path.parent)
-            write_json(self._path, known)
+            write_json(self._path, runs_by_key)
 
     def _read(self) -> dict[str, list[str]]:
         return dict(json.loads(self._path.read_bytes())) if self._path.exists() else {}

@@ -33,19 +33,21 @@ def install(patches: Patches, rank: RankContext) -> None:
     directories: dict[str, str] = {}  # Trainer opens its directory several times
 
     def create(original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Create a SummaryWriter. In place of a newly generated directory, it gets that of the earlier attempt."""
         key = previous = None
         with observers.guard:
             call = inspect.signature(original).bind(writer, *args, **kwargs)
-            given = call.arguments
-            requested = str(given.get("log_dir") or "")
+            arguments = call.arguments
+            requested = str(arguments.get("log_dir") or "")
             if not rank.child and (not requested or _GENERATED.search(requested)):
-                key = _GENERATED.sub("*", requested) or f"default:{given.get('comment', '')}"
+                key = _GENERATED.sub("*", requested) or f"default:{arguments.get('comment', '')}"
                 previous = directories.get(requested) or run_ids.previous(key)
-                given["log_dir"] = previous or given.get("log_dir")
-            given.setdefault("flush_secs", _FLUSH_S)
-            purger.enabled &= given.get("purge_step") is None
+                arguments["log_dir"] = previous or arguments.get("log_dir")
+            arguments.setdefault("flush_secs", _FLUSH_S)
+            purger.enabled &= arguments.get("purge_step") is None
             args = call.args[1:]
             kwargs = call.kwargs
+
         original(writer, *args, **kwargs)
         if key:
             with observers.guard:
@@ -77,19 +79,22 @@ class _Purger:
         rank = self._rank
         if not self.enabled or rank.heartbeat is None or global_step is None:
             return
-        current = rank.heartbeat.step()
+        current_step = rank.heartbeat.step()
         directory = str(writer.get_logdir())
-        if not current and not global_step:
+        if not current_step and not global_step:
             return  # hyperparameters, or an evaluation before training
+
         # The files of several ranks are read in any order.
-        counted = training_of(rank).has_restored and rank.rank == 0
-        lead = max(-1, min(int(global_step) - current, _OTHER_UNIT)) if counted else _OTHER_UNIT
+        knows_step = training_of(rank).has_restored and rank.rank == 0
+        lead = max(-1, min(int(global_step) - current_step, _OTHER_UNIT)) if knows_step else _OTHER_UNIT
         if directory in self._leads and lead <= self._leads[directory]:
             return
+
+        # Each lead is stored as the suffix of an empty file.
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
-        earlier = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
-        if directory not in self._leads and earlier and max(lead, *earlier) < _OTHER_UNIT:
-            self._purge(writer, max(1, int(env.get(env.RESUME_STEP)) + max(earlier) + 1))
+        earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
+        if directory not in self._leads and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:
+            self._purge(writer, max(1, int(env.get(env.RESUME_STEP)) + max(earlier_leads) + 1))
         self._leads[directory] = lead
         make_folder(trackers_dir())
         (trackers_dir() / f"{name}.{lead}").touch(0o600)

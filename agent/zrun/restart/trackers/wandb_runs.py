@@ -28,6 +28,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             arguments = inspect.signature(original).bind(*args, **kwargs).arguments
             key = None if rank.child else _key(arguments)
             previous = run_ids.previous(key) if key else None
+
         if previous:
             try:
                 run = original(**{**arguments, "id": previous, "resume": "allow"})
@@ -37,6 +38,7 @@ def install(patches: Patches, rank: RankContext) -> None:
                 patches.around("Config._sanitize", _sanitize)
         if run is None:
             run = original(*args, **kwargs)
+
         with guard:
             if key and not run.disabled:
                 run_ids.record(key, run.id, previous)
