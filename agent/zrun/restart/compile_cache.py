@@ -77,10 +77,14 @@ class Bundle:
         if not at_boundary or not self._countdown:
             return
         self._countdown -= 1
-        saved = None if self._countdown else _serialize()
-        if saved is not None and len(saved[0]) > self._stored_bytes:  # a new attempt has not met every graph yet
-            self._stored_bytes = len(saved[0])
-            threading.Thread(target=self._guard.wrap(self._write), args=saved[:1], name="zrun-compile-cache").start()
+        serialized = None if self._countdown else _serialize()
+        if serialized is None:
+            return
+
+        data, _ = serialized
+        if len(data) > self._stored_bytes:  # a new attempt has not met every graph yet
+            self._stored_bytes = len(data)
+            threading.Thread(target=self._guard.wrap(self._write), args=(data,), name="zrun-compile-cache").start()
 
     def _write(self, data: bytes) -> None:
         digest = hashlib.sha256(data).digest()

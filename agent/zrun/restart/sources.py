@@ -117,7 +117,8 @@ class Sources:
                 self._digests = {
                     file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT
                 }
-                self._digests |= {str(folder): sources.OUTPUT} if folder.is_dir() else {}
+                if folder.is_dir():
+                    self._digests[str(folder)] = sources.OUTPUT
                 self.add(())
 
     def add(self, files: Iterable[str]) -> None:
@@ -182,8 +183,9 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
 
         edited = watched.edited()
         _edited[:] = edited
-        for file in edited if "code" not in rank.settings.allow_changed else ():
-            FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
+        if "code" not in rank.settings.allow_changed:
+            for file in edited:
+                FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
         watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
         rank.pollers.append(watched.poll)
         _watched[:] = [watched]
@@ -203,8 +205,12 @@ def writes_to(folder: Path) -> None:
 def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         is_open = event == "open"
-        if rank.child or not _writers or not isinstance(name := args[0 if is_open else 1], str | os.PathLike):
+        if rank.child or not _writers:
             return
+        name = args[0] if is_open else args[1]  # the target of a rename
+        if not isinstance(name, str | os.PathLike):
+            return
+
         if not is_open or args[2] & (os.O_WRONLY | os.O_RDWR):
             _writers[0].written(os.fsdecode(name))
         elif _watched and rank.heartbeat is not None and not rank.heartbeat.completed():

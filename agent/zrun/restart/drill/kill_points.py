@@ -31,7 +31,13 @@ def reached(point: str) -> None:
     if not request or not env.get(env.UNDER_TEST):
         return
     wanted_point, number, *group = request.split(":")
-    if wanted_point == point:
-        _arrived[point] = _arrived.get(point, 0) + 1
-        if _arrived[point] == int(number):
-            (os.killpg if group else os.kill)(os.getpgrp() if group else os.getpid(), signal.SIGKILL)
+    if wanted_point != point:
+        return
+
+    _arrived[point] = _arrived.get(point, 0) + 1
+    if _arrived[point] != int(number):
+        return
+    if group:
+        os.killpg(os.getpgrp(), signal.SIGKILL)
+    else:
+        os.kill(os.getpid(), signal.SIGKILL)

@@ -127,16 +127,21 @@ def digest_parameters(models: Collection[ModelDigest]) -> dict[str, str]:
     for kind in sorted({model.kind for model in models}):
         alike = [model for model in models if model.kind == kind]
         count = sum(len(model.names) for model in alike)
-        digests[f"parameters of {kind} ({count} tensor{'s' * (count != 1)})"] = _join(
-            sorted(model.parameters for model in alike)
-        )
+        noun = "tensor" if count == 1 else "tensors"
+        digests[f"parameters of {kind} ({count} {noun})"] = _join(sorted(model.parameters for model in alike))
     return digests
 
 
 def digest_state(optimizer: Any) -> str:
     """Digest the tensors in an optimizer's state. Loading may change their order, so that does not count."""
     states = getattr(optimizer, "optim", optimizer).state.values()  # ZeroRedundancyOptimizer wraps the real one
-    values = [value for state in states for value in (state.values() if isinstance(state, dict) else [state])]
+    values: list[Any] = []
+    for state in states:
+        if isinstance(state, dict):
+            values.extend(state.values())
+        else:
+            values.append(state)
+
     parts = [part for value in values if isinstance(value, torch.Tensor) for _, part in _plain_parts("", value)]
     return _join(sorted(checksums([part for part in parts if part is not None])))
 

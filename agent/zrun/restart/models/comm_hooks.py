@@ -56,10 +56,11 @@ def get_state(state: Any) -> Any:
     """One hook's state as plain values and tensors."""
     if _kind(state) == "own":
         return state.state_dict()
-    kind, keys, *rest = state.rng.get_state()
+    algorithm, keys, position, has_gauss, cached_gaussian = state.rng.get_state()  # NumPy's RandomState
     saved: dict[str, Any] = {name: getattr(state, name) for name in _COUNTERS}
     saved |= {name: dict(getattr(state, name)) for name in (*_MEMORIES, "error_dict")}
-    return saved | {"rng": [kind, [int(key) for key in keys], *(int(rest[0]), int(rest[1]), float(rest[2]))]}
+    saved["rng"] = [algorithm, [int(key) for key in keys], int(position), int(has_gauss), float(cached_gaussian)]
+    return saved
 
 
 def restore(state: Any, saved: Mapping[str, Any], *, same_world: bool) -> None:

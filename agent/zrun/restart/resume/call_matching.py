@@ -71,10 +71,9 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
-            trainings.setdefault(
-                entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested)
-            ).call = call
-            trainings[entry["id"]].settings |= call.settings
+            record = trainings.setdefault(entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested))
+            record.call = call
+            record.settings |= call.settings
         elif (training := trainings.get(entry.get("id", ""))) is None:
             continue
         elif entry["event"] == "settings":
@@ -133,23 +132,30 @@ def match(
         return trial, []
 
     for key in _KEYS:
-        matches = [
-            training
-            for training in earlier
-            if all(getattr(training.call, name) == getattr(call, name) for name in ("signature", *key))
-        ]
+        matches = [training for training in earlier if _agree_in(("signature", *key), training.call, call)]
+        if not matches:
+            continue
         untaken = [training for training in matches if training.id not in taken]
-        if len(matches) == len(untaken) == 1 and key == _KEYS[0] and _may_be_next_iteration(call, untaken[0], earlier):
-            return None, untaken
-        if len(matches) == len(untaken) == 1 and (
-            key == _KEYS[0] or not untaken[0].finished or _has_moved(call, untaken[0])
-        ):
-            return untaken[0], []
-        if matches:
-            return None, [training for training in untaken if not training.finished]
+        if len(matches) == len(untaken) == 1:
+            only_match = untaken[0]
+            is_exact = key == _KEYS[0]
+            if is_exact and _may_be_next_iteration(call, only_match, earlier):
+                return None, untaken
+            if is_exact or not only_match.finished or _has_moved(call, only_match):
+                return only_match, []
+        return None, [training for training in untaken if not training.finished]
+
+    # No training has this signature. One whose hyperparameters were edited still has its line, model and directory.
     edited = replaced(call, earlier, taken)
-    same_model = edited is not None and edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
-    return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
+    if edited is not None:
+        has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
+        if has_same_model and edited.call.timeless == call.timeless:
+            return edited, []
+    return None, []
+
+
+def _agree_in(attributes: Sequence[str], call: Call, other: Call) -> bool:
+    return all(getattr(call, name) == getattr(other, name) for name in attributes)
 
 
 def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
@@ -183,9 +189,9 @@ def is_same_folder(call: Call, before: Call, now: float) -> bool:
     """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
     folder = moments.mask_dates(call.directory, now - _DAY_S, now)
     earlier_folder = moments.mask_dates(before.directory, 0.0, now)
-    return call.directory == before.directory or _VERSION_BEFORE_TIME.sub("/", folder) == _VERSION_BEFORE_TIME.sub(
-        "/", earlier_folder
-    )
+    if call.directory == before.directory:
+        return True
+    return _VERSION_BEFORE_TIME.sub("/", folder) == _VERSION_BEFORE_TIME.sub("/", earlier_folder)
 
 
 def replaced(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
@@ -194,11 +200,10 @@ def replaced(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[st
     A line that has trained before is in a library's loop, as in a search for hyperparameters.
     """
     same_site = [training for training in earlier if training.call.site == call.site]
-    return (
-        same_site[0]
-        if len(same_site) == 1 and not (call.in_loop or same_site[0].finished or same_site[0].id in taken)
-        else None
-    )
+    if len(same_site) != 1 or call.in_loop:
+        return None
+    training = same_site[0]
+    return None if training.finished or training.id in taken else training
 
 
 def _has_moved(call: Call, training: TrainingRecord) -> bool:

@@ -93,9 +93,9 @@ def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Ca
         for candidate in candidates
         if candidate.origin is Origin.JOB and (state is None or candidate.attempt >= state.attempt)
     ]
-    usable = [candidate for candidate in job_checkpoints if not candidate.defect] or [
-        candidate for candidate in job_checkpoints if candidate.lacks is Lack.RANKS
-    ]
+    usable = [candidate for candidate in job_checkpoints if not candidate.defect]
+    if not usable:
+        usable = [candidate for candidate in job_checkpoints if candidate.lacks is Lack.RANKS]
 
     if state is not None and (not usable or usable[0].step <= state.step):
         return state, NEWEST
@@ -129,7 +129,8 @@ def select(
         source, reason = choose(known, request)
         if source is None or source.origin is Origin.STATE or source.path in tried:
             break
-        known[known.index(source)] = tried[source.path] = inspect(source)
+        tried[source.path] = inspect(source)
+        known[known.index(source)] = tried[source.path]
 
     failed = [candidate for candidate in tried.values() if candidate.defect and candidate != source]
     skipped = [{"path": str(candidate.path), "reason": str(candidate.defect)} for candidate in failed]

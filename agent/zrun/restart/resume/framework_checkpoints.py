@@ -79,9 +79,8 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
         for name, parameter in model.named_parameters()
         if not isinstance(parameter, lazy)
     ]
-    signature, shapes_digest = (
-        hashlib.sha256(repr(description).encode()).hexdigest()[:16] for description in ((shapes, rates), shapes)
-    )
+    signature = _digest((shapes, rates))
+    shapes_digest = _digest(shapes)
     in_loop = any(map(_in_loop, frames))
 
     secrets = Redactor(env.select(current_rank().settings.secrets).values())
@@ -89,10 +88,20 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
         name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)
     }
     defining_settings[settings.SHAPES] = shapes_digest
-    start = str(requested) if requested else None
     return Call(
-        str(directory), site, signature, start, in_loop, defining_settings, torch.initial_seed(), _digest_lines(frames)
+        directory=str(directory),
+        site=site,
+        signature=signature,
+        requested=str(requested) if requested else None,
+        in_loop=in_loop,
+        settings=defining_settings,
+        seed=torch.initial_seed(),
+        lines=_digest_lines(frames),
     )
+
+
+def _digest(description: object) -> str:
+    return hashlib.sha256(repr(description).encode()).hexdigest()[:16]
 
 
 def _digest_lines(frames: Iterable[FrameType]) -> str:
@@ -105,7 +114,7 @@ def _digest_lines(frames: Iterable[FrameType]) -> str:
             return ""
         text = lines[frame.f_lineno - 1]
         described.append((Path(file).name, text, lines[: frame.f_lineno].count(text), lines.count(text)))
-    return hashlib.sha256(repr(described).encode()).hexdigest()[:16]
+    return _digest(described)
 
 
 def _in_loop(frame: FrameType) -> bool:
@@ -247,14 +256,12 @@ class FrameworkCheckpoints:
             self._was_finished = training.finished
             # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
-            for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
-                self._entries.setdefault(Path(entry["path"]), entry)
-        saved = [
-            entry
-            for record in ([training] if training else possible_trainings)
-            for entry in record.checkpoints
-            if entry["event"] == "saved"
-        ]
+            if self.continues:
+                for entry in filter(self._is_unchanged, reversed(training.checkpoints)):
+                    self._entries.setdefault(Path(entry["path"]), entry)
+
+        records = [training] if training else possible_trainings
+        saved = [entry for record in records for entry in record.checkpoints if entry["event"] == "saved"]
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
 

@@ -49,7 +49,8 @@ class ModelChanges:
             flags = _flags(index)
 
         changes: dict[str, Any] = {"buffers": self._buffers.changed(index)}
-        for key in FLAGS if self._training_mode else ("requires_grad",):
+        tracked_flags = FLAGS if self._training_mode else ("requires_grad",)
+        for key in tracked_flags:
             changes[key] = {name: flag for name, flag in flags[key].items() if flag != self._initial[key].get(name)}
         if self._replicated:
             self._unsynced |= {name for name, flag in changes["requires_grad"].items() if flag}

@@ -15,14 +15,17 @@ _NAME: Final = "zrun-rank-"
 
 def write(checkpoint: Path, rank: int, value: Any) -> str:
     """Save `value` as this rank's file, and return its digest for the seal. Raises OSError."""
-    torch.save(value, buffer := io.BytesIO())
-    write_bytes(_path(checkpoint, rank), data := buffer.getvalue(), mode=0o666)
+    buffer = io.BytesIO()
+    torch.save(value, buffer)
+    data = buffer.getvalue()
+    write_bytes(_path(checkpoint, rank), data, mode=0o666)
     return hashlib.sha256(data).hexdigest()
 
 
 def read(checkpoint: Path, rank: int, digest: str) -> Any:
     """Load the rank's file, which must have that digest. Raises OSError or CheckpointError."""
-    data = (path := _path(checkpoint, rank)).read_bytes()
+    path = _path(checkpoint, rank)
+    data = path.read_bytes()
     if hashlib.sha256(data).hexdigest() != digest:
         raise CheckpointError(f"{path} does not match its digest")
     return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
@@ -31,7 +34,8 @@ def read(checkpoint: Path, rank: int, digest: str) -> Any:
 def remove_orphans(folder: Path) -> None:
     """Remove the files of checkpoints that the framework has deleted."""
     for path in folder.glob(f".*.{_NAME}*"):
-        if not (folder / path.name[1:].rpartition(f".{_NAME}")[0]).exists():
+        checkpoint_name = path.name.removeprefix(".").rpartition(f".{_NAME}")[0]
+        if not (folder / checkpoint_name).exists():
             path.unlink(missing_ok=True)
 
 

@@ -71,8 +71,10 @@ class Countdown:
         now = self._clock()
         left_s = self._left_s()
         step_s = None
-        if self._last is not None and step > self._last[0]:
-            step_s = (now - self._last[1]) / (step - self._last[0])
+        if self._last is not None:
+            last_step, last_time = self._last
+            if step > last_step:
+                step_s = (now - last_time) / (step - last_step)
         self._last = (step, now)
 
         # Check again after half the remaining time, so that a slowdown is noticed early enough.

@@ -167,7 +167,8 @@ def _save_staged(
     if on_any_rank(bool(obstacle)):
         return ExtraSaveOutcome(problem=obstacle)
     for part in (write, publish):
-        if on_any_rank(bool(problem := problem_of(part))):
+        problem = problem_of(part)
+        if on_any_rank(bool(problem)):
             staging.abandon()
             return ExtraSaveOutcome(problem=problem)
 
