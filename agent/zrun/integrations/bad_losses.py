@@ -61,6 +61,7 @@ class BadLosses:
             self._monitors[together] = LossMonitor(rank, *place, advice=_ADVICE)
         self._monitor = self._monitors[together]
         self._monitor.start_over()
+
         obstacle = self._steps.obstacle
         if action == "skip" and obstacle is not None and rank.rank == 0:
             rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")

@@ -22,7 +22,10 @@ from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of
 
 ONLY_STEP: Final = "it has only one step"
-"""No next step could then show that the code is at fault, and the job would succeed without any training."""
+"""The reason why a training of one step cannot skip it.
+
+No next step could then show that the code is at fault, and the job would succeed without any training.
+"""
 _Result = TypeVar("_Result")
 
 
@@ -75,8 +78,8 @@ class BadSteps:
         """
         if not self._can_skip:
             return passes()
-        suspected = self._rank.settings.sync_steps
-        is_synchronized = bool(suspected) and suspected[0] <= self._training.step + 1 <= suspected[1]
+        suspected_range = self._rank.settings.sync_steps
+        is_synchronized = bool(suspected_range) and suspected_range[0] <= self._training.step + 1 <= suspected_range[1]
         if is_synchronized:
             synchronize([device])
             with self._guard:

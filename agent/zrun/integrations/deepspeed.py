@@ -22,7 +22,9 @@ class _EngineOptimizer:
     """Represents an engine to the step counter, as one optimizer of the model's own parameters."""
 
     def __init__(self, engine: Any) -> None:
-        self.param_groups = [{"params": [one for one in engine.module.parameters() if one.requires_grad]}]
+        self.param_groups = [
+            {"params": [parameter for parameter in engine.module.parameters() if parameter.requires_grad]}
+        ]
         self.zrun_engine = weakref.ref(engine)
         """Leads the checks of a resume to the real optimizer's state and rates."""
 

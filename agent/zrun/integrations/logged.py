@@ -23,7 +23,9 @@ from zrun.watch.rank.reports import Reports, is_readable
 
 
 class LoggedValues:
-    """Frameworks log only every so many steps, so the loss is watched where a step returns it.
+    """Receives a framework's log entries in `log`, and its losses through the hook of `watch_steps`.
+
+    Frameworks log only every so many steps, so the loss is watched where a step returns it.
 
     Until a step has returned one, the logged values are watched instead. With `hides_bad_loss`, the framework logs
     something else in place of a non-finite loss, and the real one is recorded too.
@@ -42,17 +44,17 @@ class LoggedValues:
     def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
         """Record one log entry. As with the framework's own loggers, only those of one rank count."""
         if self._rank.rank == source and self.observers.training.in_training_thread():
-            plain = {str(name): value for name, value in values.items() if _is_scalar(value)}
-            self._logs.add(self._step(global_step), plain)
+            scalars = {str(name): value for name, value in values.items() if _is_scalar(value)}
+            self._logs.add(self._step(global_step), scalars)
             self._flush(wait=False)
 
     def watch_steps(self, target: str, global_step: Callable[[Any], int]) -> None:
         """Watch the loss that the method `target` returns. `global_step` is called with its object."""
 
         def watch(owner: Any, /, *_: Any, **__: Any) -> Observation:
-            done = global_step(owner)  # with manual optimization, the call advances it
+            completed_steps = global_step(owner)  # with manual optimization, the call advances it
             result, _error = yield
-            self._add_loss(done, result)
+            self._add_loss(completed_steps, result)
 
         self.observers.attach(target, watch)
 
@@ -80,7 +82,10 @@ class LoggedValues:
             self._logs.flush(wait=False)
 
     def _step(self, global_step: int) -> int:
-        """zrun's count goes on through several trainings, but is 0 until a resumed one has made a step."""
+        """Return the job's step for the framework's `global_step`.
+
+        zrun's count goes on through several trainings, but is 0 until a resumed one has made a step.
+        """
         heartbeat = self._rank.heartbeat
         return max(global_step, heartbeat.completed() if heartbeat is not None else 0)
 

@@ -32,14 +32,17 @@ class _Loop:
         self.scope = self.steps if self.saves is None else self.saves.requests
 
     def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
-        """Return whether to exit."""
+        """Complete a step, in which `decide` is Megatron's `checkpoint_and_decide_exit`. Return whether to exit."""
         if self.saves is not None:
             return self.saves.after_step(decide, arguments)
         return self.steps.step_done(arguments["iteration"], partial(decide, **arguments))
 
 
 def _report_stage(rank: RankContext, training: Any) -> None:
-    """A program that passes its process groups around never initializes `mpu`."""
+    """Tell the agent this rank's pipeline stage.
+
+    A program that passes its process groups around never initializes `mpu`.
+    """
     with Guard("reporting the pipeline stage", rank.warn):
         mpu = training.mpu
         if mpu.model_parallel_is_initialized() and mpu.get_pipeline_model_parallel_world_size() > 1:
@@ -47,15 +50,19 @@ def _report_stage(rank: RankContext, training: Any) -> None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """Raises TypeError if Megatron's functions no longer take the arguments that this relies on."""
+    """Hook Megatron's training module.
+
+    Raises TypeError if Megatron's functions no longer take the arguments that this relies on.
+    """
     training = patches.module
     values = LoggedValues(patches, rank)
     running = list[_Loop]()
-    deciding, saving, logging = (
+    decide_signature, save_signature, log_signature = (
         inspect.signature(getattr(training, name))
         for name in ("checkpoint_and_decide_exit", "save_checkpoint_and_time", "training_log")
     )
-    saving.bind(**dict.fromkeys({*deciding.parameters, "iteration"}))
+    # A forced save gets the arguments of the decision to save, so check now that they fit.
+    save_signature.bind(**dict.fromkeys({*decide_signature.parameters, "iteration"}))
 
     def train(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if (loop := values.observers.guard.wrap(_Loop)(rank, training)) is None:
@@ -71,19 +78,19 @@ def install(patches: Patches, rank: RankContext) -> None:
     def decide(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         if not running:
             return original(*args, **kwargs)
-        return running[0].after_step(original, deciding.bind(*args, **kwargs).arguments)
+        return running[0].after_step(original, decide_signature.bind(*args, **kwargs).arguments)
 
     def saved(*args: Any, **kwargs: Any) -> None:
         if running and running[0].saves is not None:
-            running[0].saves.saved(saving.bind(*args, **kwargs).arguments)
+            running[0].saves.saved(save_signature.bind(*args, **kwargs).arguments)
 
     def logged(*args: Any, **kwargs: Any) -> None:
         """The last rank is in the last pipeline stage, which has the losses."""
-        given = logging.bind(*args, **kwargs).arguments
-        values.observers.framework.on_step_end(given["iteration"])
-        named = {"loss" if name == "lm loss" else name: loss for name, loss in given["loss_dict"].items()}
-        others = {name: given.get(name) for name in ("learning_rate", "grad_norm")}
-        values.log(given["iteration"], named | others, source=rank.world_size - 1)
+        arguments = log_signature.bind(*args, **kwargs).arguments
+        values.observers.framework.on_step_end(arguments["iteration"])
+        losses = {"loss" if name == "lm loss" else name: loss for name, loss in arguments["loss_dict"].items()}
+        other_values = {name: arguments.get(name) for name in ("learning_rate", "grad_norm")}
+        values.log(arguments["iteration"], losses | other_values, source=rank.world_size - 1)
 
     patches.around("train", train)
     patches.around("checkpoint_and_decide_exit", decide)

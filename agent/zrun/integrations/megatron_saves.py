@@ -23,7 +23,10 @@ def _folder_of(root: str, step: int) -> str:
 
 
 class MegatronSaves(StagedSaves):
-    """Changes no argument to force or redirect a save, because the checkpoint would store it.
+    """Forces a save by calling Megatron's `save_checkpoint_and_time` with the arguments of the current step.
+
+    It changes no argument to force or redirect a save, because the checkpoint would store it. The hooks of
+    `install_checkpoints` redirect the paths instead. Megatron's *tracker file* names its newest checkpoint.
 
     The hidden folder gets its own tracker file, so `--save-retain-interval` finds no earlier checkpoint to delete.
     """
@@ -74,7 +77,7 @@ class MegatronSaves(StagedSaves):
             raise
 
     def _resume_timers(self) -> None:
-        """A save that fails leaves them switched, and Megatron's next one would fail an assertion about that."""
+        """Reset Megatron's timers. A failed save leaves them switched, and the next one would fail an assertion."""
         training = self._training
         timers = training.get_timers()
         for action in (

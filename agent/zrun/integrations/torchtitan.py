@@ -27,6 +27,7 @@ def _follow(rank: RankContext, trainer: Any) -> tuple[AbstractContextManager[Any
 
 
 def install(patches: Patches, rank: RankContext) -> None:
+    """Hook `Trainer.train`. That hooks the engine's load, after which the step is known and the other hooks follow."""
     values = LoggedValues(patches, rank)
     guard = values.observers.guard
     validate = partial(values.observers.in_phase, Phase.EVAL, "")
@@ -44,10 +45,15 @@ def install(patches: Patches, rank: RankContext) -> None:
         engine = trainer.engine
         with guard:
             loop, after_step = _follow(rank, trainer)
-            staged = engine.parallelism_context.pp_enabled  # only the last stage has the loss, and may be on rank 0
-            logs = rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage if staged else rank.rank == 0
-            if logs:
+            is_pipelined = (
+                engine.parallelism_context.pp_enabled
+            )  # only the last stage has the loss, and may be on rank 0
+            logs_loss = (
+                rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage if is_pipelined else rank.rank == 0
+            )
+            if logs_loss:
                 on_engine.observe("MetricsProcessor.log", log, guard, on=trainer.metrics_processor)
+
             on_engine.around("TrainingEngine.save_checkpoint", partial(step_done, engine, after_step), on=engine)
             if hasattr(trainer, "validator"):
                 on_engine.observe("BaseValidator.validate", validate, guard, on=trainer.validator)

@@ -13,7 +13,10 @@ from zrun.watch.rank.context import RankContext
 
 
 class TitanSaves(StagedSaves):
-    """`last_step` would force a save too, but by default of the weights alone."""
+    """Forces a save by calling torchtitan's own function with the checkpointer's interval set to 1 for that call.
+
+    Its argument `last_step` would force a save too, but by default of the weights alone.
+    """
 
     def __init__(self, trainer: Any) -> None:
         engine = trainer.engine
@@ -53,13 +56,13 @@ class TitanSaves(StagedSaves):
 
     def _force(self, folder: str) -> None:
         """Save now, in `folder`, and delete nothing."""
-        forced = {"folder": folder, "interval": 1, "keep_latest_k": 0}
-        usual = {name: getattr(self._manager, name) for name in forced}
-        vars(self._manager).update(forced)
+        forced_settings = {"folder": folder, "interval": 1, "keep_latest_k": 0}
+        usual_settings = {name: getattr(self._manager, name) for name in forced_settings}
+        vars(self._manager).update(forced_settings)
         try:
             self._saved = self._decide()
         finally:
-            vars(self._manager).update(usual)
+            vars(self._manager).update(usual_settings)
 
     def delete_remote(self, url: str) -> None:
         self._manager._storage.remove(url)  # noqa: SLF001 - it has no public name

@@ -66,11 +66,13 @@ class Resumable:
         if keep < 1 or (every is not None and every < 1):
             raise UsageError("Resumable: every and keep must be at least 1")
         seeds.api_used()
+
         self.step = 0
         """Optimizer steps done, over all attempts."""
         self.epoch = 0
         self._batch = 0
         """Batches of this epoch that are done, on each rank."""
+
         self._accelerator = accelerator
         self._folder = Path(folder).absolute()
         self._every = every
@@ -128,8 +130,8 @@ class Resumable:
         self._exact.begin_epoch(self.epoch, loader)
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(self.epoch)
-        rest = self._accelerator.skip_first_batches(loader, self._batch) if self._batch else loader
-        for batch in rest:
+        remaining_batches = self._accelerator.skip_first_batches(loader, self._batch) if self._batch else loader
+        for batch in remaining_batches:
             self._begin_batch()
             yield batch
             self._batch += 1
@@ -144,6 +146,7 @@ class Resumable:
         if self._at_step_start:
             self._at_step_start = False
             self._track(lambda steps: steps.on_step_begin(self.step + 1))
+        # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
         self._exact.seed_step((self.epoch << 32) + self._batch + 1)
 
     def _end_step(self, loader: Any, total: int | None) -> None:
@@ -161,6 +164,7 @@ class Resumable:
     # Saves
 
     def _writer(self) -> bool:
+        """Return whether this rank manages the checkpoint's folder."""
         accelerator = self._accelerator
         per_node = getattr(accelerator.project_configuration, "save_on_each_node", False)
         return bool(accelerator.is_local_main_process if per_node else accelerator.is_main_process)
@@ -185,11 +189,13 @@ class Resumable:
         if not self._writer():
             return
         job = env.get(env.JOB) or "local"
-        existing = [one for one in list_steps(self._folder, _NAME) if _job_of(one.path) == job]
-        for checkpoint in existing[self._keep :]:
+        own_checkpoints = [
+            checkpoint for checkpoint in list_steps(self._folder, _NAME) if _job_of(checkpoint.path) == job
+        ]
+        for checkpoint in own_checkpoints[self._keep :]:
             path = checkpoint.path
             state = SavedState(checkpoint.step, changes=describe_added(_find_added(path)))
-            reason = find_reason_to_keep(state, Successor(existing[0].step))
+            reason = find_reason_to_keep(state, Successor(own_checkpoints[0].step))
             if not reason:
                 shutil.rmtree(path, ignore_errors=True)
             elif path not in self._spared:
@@ -206,10 +212,12 @@ class Resumable:
             accelerator.load_state(str(chosen.path))
             self.step = chosen.step
             self.epoch, self._batch = chosen.seal.facts["ranks"][0]
+
         exact.take_seed(chosen, torch.initial_seed())
         exact.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
         models, optimizers = accelerator._models, getattr(accelerator, "_optimizers", ())  # noqa: SLF001
         exact.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
+
         if not exact.derived:
             exact.warn("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
         if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
@@ -225,17 +233,19 @@ class Resumable:
         settings = exact.context.settings
         if settings.resume == "never":
             return Selection(None)
-        found = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
+
+        candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
         job = env.get(env.JOB)
-        source = CheckpointList(found, self._folder, _START_OVER_HINT)
+        source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
+
         if chosen.path is None and job and not settings.fresh:
-            others = exact.consensus.broadcast_from_rank_zero(
-                sorted({_job_of(candidate.path) for candidate in found} - {""})
+            other_jobs = exact.consensus.broadcast_from_rank_zero(
+                sorted({_job_of(candidate.path) for candidate in candidates} - {""})
             )
-            if others:
+            if other_jobs:
                 raise CheckpointError(
-                    f"{self._folder} holds checkpoints of another run, {', '.join(others)}",
+                    f"{self._folder} holds checkpoints of another run, {', '.join(other_jobs)}",
                     _START_OVER_HINT,
                     code=ErrorCode.CHECKPOINT_UNUSABLE,
                 )

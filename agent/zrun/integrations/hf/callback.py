@@ -72,12 +72,14 @@ class ZrunCallback(train_call.ResumingCallback):
         callbacks = trainer.callback_handler.callbacks
         callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
         callbacks.append(self)
+
         self._trainer = trainer
         self._exact = SealedCheckpoints()
         self._superseded = superseded
         self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
         if (path := self._chosen.path) is not None:
             train_call.restore_callback_states(trainer)
+
         save_patches = patches.Patches(FEATURES[_FEATURE])
         save_patches.around("Trainer._save_checkpoint", self._save_checkpoint, on=trainer)
         save_patches.around("Trainer._save_rng_state", self._save_rng_state, on=trainer)
@@ -91,20 +93,24 @@ class ZrunCallback(train_call.ResumingCallback):
             self._exact = None
 
     def _choose(self, exact: SealedCheckpoints, args: Any, argument: Any, earlier: list[Path]) -> Selection:
+        """Choose among the job's checkpoints and the script's `resume_from_checkpoint`, the `argument`. Collective."""
         # The ranks may have listed the directory at different times.
         argument = exact.consensus.broadcast_from_rank_zero(argument)
         if argument is False or (exact.context.settings.resume == "never" and not argument):
             return Selection(None)
+
         output = Path(args.output_dir).absolute()
-        listed = checkpoints.list_checkpoints(output)
-        own = CheckpointList(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
-        requested = CheckpointList(listed, output, _HINT) if argument else None
+        in_output = checkpoints.list_checkpoints(output)
+        job_checkpoints = CheckpointList(
+            newest_first([*in_output, *map(checkpoints.to_candidate, earlier)]), output, _HINT
+        )
+        requested = CheckpointList(in_output, output, _HINT) if argument else None
         if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
-            named = Path(argument).absolute()
+            named_path = Path(argument).absolute()
             hint = "choose another one with resume_from_checkpoint=PATH"
-            requested = CheckpointList([checkpoints.to_candidate(named)], named, hint)
+            requested = CheckpointList([checkpoints.to_candidate(named_path)], named_path, hint)
         find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
-        return exact.choose(own, requested, find_defect, reader=args.should_save)
+        return exact.choose(job_checkpoints, requested, find_defect, reader=args.should_save)
 
     def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         self._save_began = time.monotonic()
@@ -142,6 +148,7 @@ class ZrunCallback(train_call.ResumingCallback):
             raise CheckpointError(
                 "ZrunCallback was added after train() started", hint="pass it in Trainer(callbacks=[…])"
             )
+
         exact.take_seed(self._chosen, args.seed)
         if self._superseded:
             self._chosen = Selection(None)
@@ -158,9 +165,9 @@ class ZrunCallback(train_call.ResumingCallback):
         per_rank = facts.get("ranks", [])
         if exact is None or len(per_rank) != exact.world_size or not self._has_running_loss():
             return
-        loss, logged = per_rank[exact.rank]
+        loss, last_logged_step = per_rank[exact.rank]
         trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
-        trainer._globalstep_last_logged = logged  # noqa: SLF001
+        trainer._globalstep_last_logged = last_logged_step  # noqa: SLF001
         # The mean loss that Trainer reports at the end still covers only this call.
         trainer._total_loss_scalar -= sum(loss for loss, _ in per_rank) / len(per_rank)  # noqa: SLF001
 
@@ -182,14 +189,14 @@ class ZrunCallback(train_call.ResumingCallback):
             return
         self._owes_save = False
         folder = checkpoints.folder_of(args, state.global_step)
-        own = None
+        running_loss = None
         if self._has_running_loss():
-            own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
+            running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
         writer = args.should_save and not getattr(args, "save_only_model", False)
-        self._exact.saved(folder, state.global_step, own, writer=writer, started_at=self._save_began)
+        self._exact.saved(folder, state.global_step, running_loss, writer=writer, started_at=self._save_began)
 
     def _has_running_loss(self) -> bool:
-        """transformers 4 keeps it in a local variable."""
+        """Return whether the trainer exposes its running loss. transformers 4 keeps it in a local variable."""
         return all(hasattr(self._trainer, name) for name in _LOGGED)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002

@@ -53,13 +53,15 @@ def has_only_adapter(folder: Path) -> bool:
 
 def find_defect(folder: Path, world_size: int) -> str | None:
     """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
-    present = [entry.name for entry in reads.list_folder(folder)]
-    if _UNFINISHED in present:
+    present_names = [entry.name for entry in reads.list_folder(folder)]
+    if _UNFINISHED in present_names:
         return "Trainer marked it as incomplete"
-    ranks = ["rng_state.pth"] if world_size == 1 else [f"rng_state_{rank}.pth" for rank in range(world_size)]
-    required = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in ranks)]
+
+    rng_files = ["rng_state.pth"] if world_size == 1 else [f"rng_state_{rank}.pth" for rank in range(world_size)]
+    # The checkpoint needs one file of each group.
+    required = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in rng_files)]
     for names in required:
-        if not any(fnmatch.filter(present, name) for name in names):
+        if not any(fnmatch.filter(present_names, name) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
     files = filter(Path.is_file, sorted(folder.rglob("*")))
     return next(filter(None, map(_unreadable, files)), None)

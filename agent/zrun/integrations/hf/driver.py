@@ -99,14 +99,20 @@ class ManagedLoop:
         self._reader = EpochReader(managed.guard, None)
         self._attribute_state: AttributeState | None = None
         self._loaded = LoadedAttributes()
+
         self._saved: Saved | None = None
         self._stub: Path | None = None
+        """The temporary folder that Trainer takes for a checkpoint."""
         self._stub_step: int | None = None
+        """The step in that folder, from which Trainer derives the saved epoch and batch."""
         self._loading = Patches(patches.feature, patches.module)
+        """The hooks on Trainer's functions for loading, until the training begins."""
         self._reads = Patches(patches.feature, patches.module)
         self._skipped_seeking = Patches(patches.feature, patches.module)
+        """The hooks on Trainer's own way to its place in the data, until the first batches are read."""
         self.resize = TrainerResize(trainer, self._loading)
         self._resizer = self.resize.resizer
+
         self._step_before_epoch = 0
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
@@ -115,7 +121,10 @@ class ManagedLoop:
         self._plan = Plan(0, 0, 0)
         self._resuming = False
         self._kept_position: dict[str, Any] | None = None
-        """That of Trainer's checkpoint. It applies only once Trainer skips, because a subclass may seek by itself."""
+        """The reader's position at Trainer's checkpoint.
+
+        It applies only once Trainer skips, because a subclass may seek by itself.
+        """
         self._drops_batches = False
         """The resume has no saved position, so it reads the batches that Trainer would skip."""
         self._awaited: str | None = None
@@ -151,8 +160,10 @@ class ManagedLoop:
 
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Note which attributes are set while Trainer loads a part of its own checkpoint."""
-        given = [*args, *kwargs.values()]
-        if not self.managed.active or (given and given[0] is None):  # transformers 4 also calls them without one
+        arguments = [*args, *kwargs.values()]
+        if not self.managed.active or (
+            arguments and arguments[0] is None
+        ):  # transformers 4 also calls them without one
             return original(*args, **kwargs)
         with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)
@@ -170,11 +181,12 @@ class ManagedLoop:
         return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt(plan).max_steps)
 
     def _write_stub(self, saved: Saved) -> None:
+        """Write a trainer_state.json whose step makes Trainer continue at the `saved` epoch and batch."""
         trainer = self.trainer
         position = saved.position
         module = self._module
         steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
-        exporting = [*trainer.callback_handler.callbacks, trainer.control]
+        callbacks = [*trainer.callback_handler.callbacks, trainer.control]
         steps += position["epoch"] * self._plan.steps_per_epoch
         if self.resize.stub_step is not None:
             self._stub_step = self.resize.stub_step
@@ -182,16 +194,18 @@ class ManagedLoop:
             self._stub_step = steps
         else:
             self._stub_step = saved.step - self._resizer.position.shift
+
         state = module.TrainerState(
             global_step=self._stub_step,
             train_batch_size=trainer._train_batch_size,  # noqa: SLF001 - it has no public name
-            stateful_callbacks=[one for one in exporting if isinstance(one, module.ExportableState)],
+            stateful_callbacks=[callback for callback in callbacks if isinstance(callback, module.ExportableState)],
         )
         state.compute_steps(trainer.args, self._plan.max_steps)
         assert self._stub is not None
         (self._stub / checkpoints.STATE).write_text(json.dumps(dataclasses.asdict(state), default=str))
 
     def _batching(self) -> list[int]:
+        """Return the settings that must stay the same for a saved count of batches to apply."""
         args = self.trainer.args
         per_epoch = self._plan.steps_per_epoch
         length = 0 if per_epoch == args.max_steps else per_epoch  # a stream has no length
@@ -217,16 +231,18 @@ class ManagedLoop:
         self.resize.end_loading()
         if not self._has_begun_like_trainer():
             return
+
         with managed.guard:
             epoch, steps = divmod(loaded_step, self._plan.steps_per_epoch)
             self._epoch = epoch - 1
             self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
             namespaces = partial(_namespaces_with, "skip_first_batches", trainer)
             self._skip = self.resize.correct_skip(self._skip, self._skipped_seeking, namespaces)
-            others = OtherLoaders(partial(evaluation_loaders, trainer))
+            other_loaders = OtherLoaders(partial(evaluation_loaders, trainer))
             loader = trainer.callback_handler.train_dataloader
             cursor = Cursor([loader], managed.guard.wrap(managed.gather))
-            self._reader = EpochReader(managed.guard, loader, others, cursor)
+            self._reader = EpochReader(managed.guard, loader, other_loaders, cursor)
+
         make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
         managed.start(self._collect, trainer.state.global_step, make_adapter)
         if self._saved is not None:
@@ -242,7 +258,10 @@ class ManagedLoop:
                     self._seek_from_checkpoint()
 
     def _has_begun_like_trainer(self) -> bool:
-        """Step aside if it has not. In a resume, end the attempt instead, because Trainer has loaded no checkpoint."""
+        """Return whether the loop has planned and loaded its steps as Trainer's does.
+
+        Step aside if it has not. In a resume, end the attempt instead, because Trainer has loaded no checkpoint.
+        """
         state = self.trainer.state
         if not self._plan.steps_per_epoch or state.max_steps > self._plan.max_steps:
             obstacle = self._unlike("plans its steps in another way")
@@ -296,10 +315,12 @@ class ManagedLoop:
             batches = self._resizer.position.batches
             self._move_reader(batches)
         self._reader.prepare(self._epoch + 1)
+
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= batches > 0:
             self._take_over_skipping()
             return
+
         self._awaited = None if self._skip else "_load_rng_state"
         self._reader.forget()
         if rank.rank == 0 and not self._same_batches(saved):
@@ -320,14 +341,18 @@ class ManagedLoop:
         reader = self._reader
         is_resized = self._resizer.is_resized
         epoch = self._epoch + 1
-        kept = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
-        if kept is not None and kept["epoch"] == epoch - 1 and not self._skip:
-            reader.datasets.restore(kept["reader"]["datasets"], "now")
+        kept_position = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
+        if kept_position is not None and kept_position["epoch"] == epoch - 1 and not self._skip:
+            reader.datasets.restore(kept_position["reader"]["datasets"], "now")
         if not self._skip:
             return
 
-        if kept is not None and kept["epoch"] == epoch and (is_resized or kept["reader"]["batches"] == self._skip):
-            self._kept_position = kept["reader"]
+        if (
+            kept_position is not None
+            and kept_position["epoch"] == epoch
+            and (is_resized or kept_position["reader"]["batches"] == self._skip)
+        ):
+            self._kept_position = kept_position["reader"]
         elif reader.cursor.is_used and is_stream(self.trainer.callback_handler.train_dataloader):
             # Trainer would skip in silence, and in a copy of the loader, which the cursor does not follow.
             self._drops_batches = True
@@ -342,6 +367,7 @@ class ManagedLoop:
             self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
 
     def _skip_nothing(self, _original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
+        """Stand in for `skip_first_batches`. The loader stays whole, and `_return_to_batch` moves it."""
         self._awaited = None
         if self._kept_position is not None:
             self._reader.load_state_dict(self._kept_position)
@@ -353,6 +379,7 @@ class ManagedLoop:
         return dataloader
 
     def _skip_generators(self, *_: Any, **__: Any) -> None:
+        """Stand in for `_load_rng_state`, because zrun restores the generators itself."""
         if not self._skip:
             self._awaited = None
 
@@ -404,6 +431,7 @@ class ManagedLoop:
         return map(self._reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
 
     def _return_to_batch(self, iterator: Iterator[Any]) -> None:
+        """Bring the resumed epoch's iterator to the batch at which the training continues."""
         if self._awaited is not None:  # it may have skipped the trained batches already
             self._reader.forget()
             self._reader.batches = self._skip
@@ -517,8 +545,10 @@ def _namespaces_with(name: str, trainer: Any) -> list["_Namespace"]:
     owners = [vars(trainer), *map(vars, type(trainer).__mro__)]
     methods = [member for owner in owners for key, member in owner.items() if hasattr(type(trainer), key)]
     functions = [function for method in methods for function in functions_of(method)]
-    found = {id(one.__globals__): one.__globals__ for one in functions if name in one.__globals__}
-    return [_Namespace(names) for names in found.values()]
+    globals_by_id = {
+        id(function.__globals__): function.__globals__ for function in functions if name in function.__globals__
+    }
+    return [_Namespace(names) for names in globals_by_id.values()]
 
 
 class _Namespace:

@@ -55,7 +55,7 @@ class _Features:
     calls: list["TrainCall"] = field(default_factory=list)
     """The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
     patches: dict[str, Patches] = field(default_factory=dict)
-    """By the feature's name."""
+    """The patches of each feature, by its name."""
     entered: set[tuple[_Original, int]] = field(default_factory=set)
     """The wrappers that are running, each with the id of its trainer."""
 
@@ -152,6 +152,7 @@ def _wrap(patches: Patches) -> None:
         "Trainer._load_best_model": _load_best_model,
         "CallbackHandler.on_train_end": _on_train_end,
     }
+
     for target in patches.targets(Kind.WRAPPER):
         if target in wrappers:
             patches.around(target, wrappers[target])
@@ -159,13 +160,16 @@ def _wrap(patches: Patches) -> None:
 
 
 def _wrap_replaced_methods() -> None:
-    """`train` is left as it is: a script's wrapper of it must get the script's own arguments."""
+    """Wrap again the methods that a tool has replaced.
+
+    `train` is left as it is: a script's wrapper of it must get the script's own arguments.
+    """
     for patches in _on.patches.values():
         patches.renew(lambda target: target.startswith("Trainer.") and target != "Trainer.train")
 
 
 def _outermost(wrapper: _Original) -> _Original:
-    """Have a wrapper of Trainer's method pass a call on if the replacement of that method has made it."""
+    """Make a wrapper act only once if its method is re-entered, as when a replacement calls Trainer's own."""
 
     @wraps(wrapper)
     def once(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -233,6 +237,7 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
         loop.restore()
     if call is not None:
         call.model_loaded()
+
     control = original(handler, *args, **kwargs)
     if call is not None:
         call.track_models()
@@ -246,10 +251,10 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
 
 def _skip_first_batches(original: _Original, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
     """Keep the epoch's order. transformers 4 sets the epoch before it skips, so it would shuffle as in epoch 0."""
-    rest = original(dataloader, *args, **kwargs)
-    if hasattr(dataloader, "iteration") and hasattr(rest, "set_epoch"):
-        rest.set_epoch(dataloader.iteration)
-    return rest
+    remaining_loader = original(dataloader, *args, **kwargs)
+    if hasattr(dataloader, "iteration") and hasattr(remaining_loader, "set_epoch"):
+        remaining_loader.set_epoch(dataloader.iteration)
+    return remaining_loader
 
 
 # Epochs and steps

@@ -8,7 +8,10 @@ _UNNAMED: Final = "eval"
 
 
 def evaluation_loaders(trainer: Any, needed: Collection[str]) -> Mapping[str, Any]:
-    """Return them by Trainer's key. Trainer creates each at its first evaluation, so create the `needed` ones now."""
+    """Return the evaluation loaders by Trainer's key.
+
+    Trainer creates each at its first evaluation, so this creates the `needed` ones now.
+    """
     datasets = trainer.eval_dataset
     for name in needed:
         if isinstance(datasets, dict) and name in datasets:

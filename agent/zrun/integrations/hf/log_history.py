@@ -36,8 +36,11 @@ def decode(blocks: list[torch.Tensor]) -> list[Any]:
 
 
 def to_json(value: Any) -> str:
-    """A script that never lets Trainer save may log anything."""
-    return json.dumps(value, default=lambda one: one.tolist() if hasattr(one, "tolist") else str(one))
+    """Encode arrays as lists, and other unknown objects as text.
+
+    A script that never lets Trainer save may log anything.
+    """
+    return json.dumps(value, default=lambda unknown: unknown.tolist() if hasattr(unknown, "tolist") else str(unknown))
 
 
 def _encode(entries: list[Any]) -> tuple[list[Any], torch.Tensor]:
@@ -46,7 +49,7 @@ def _encode(entries: list[Any]) -> tuple[list[Any], torch.Tensor]:
 
 
 def _equal(copies: list[Any], entries: list[Any]) -> bool:
-    """It is fast, because Python compares identical values by their address."""
+    """Return whether a block is unchanged. It is fast, because Python compares identical values by their address."""
     try:
         return copies == entries
     except (RuntimeError, ValueError):  # an array has been replaced

@@ -54,13 +54,13 @@ def find_obstacle(trainer: Any) -> str | None:
 def second_models(trainer: Any) -> dict[str, nn.Module]:
     """The trainer's other models, such as DPO's reference, by attribute. A loss that contains the model is not one."""
     seen = set(map(id, trainer.model_wrapped.parameters())) | set(map(id, trainer.model.parameters()))
-    found = {}
+    models = {}
     for name, value in vars(trainer).items():
-        own = set(map(id, value.parameters())) if isinstance(value, nn.Module) else None
-        if own and seen.isdisjoint(own):
-            found[name] = value
-            seen |= own
-    return found
+        parameter_ids = set(map(id, value.parameters())) if isinstance(value, nn.Module) else None
+        if parameter_ids and seen.isdisjoint(parameter_ids):
+            models[name] = value
+            seen |= parameter_ids
+    return models
 
 
 def watch_models(trainer: Any) -> Callable[[], list[str]]:
@@ -68,35 +68,45 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
 
     It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
     """
-    found = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
-    own = found.names(trainer).script - found.loaded
+    trainer_attributes = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
+    unrestored_names = trainer_attributes.names(trainer).script - trainer_attributes.loaded
 
     def sample() -> dict[str, Any]:
-        survey = found.find()
-        values = {name: one for name, one in found.of("trainer", trainer).items() if name in own}
-        held = {
-            name: survey.fingerprint(one)
-            for name, one in values.items()
-            if isinstance(one, CONTAINERS) and any(map(torch.is_tensor, digests.leaves(one)))
+        survey = trainer_attributes.find()
+        values = {
+            name: value for name, value in trainer_attributes.of("trainer", trainer).items() if name in unrestored_names
         }
+        fingerprints = {
+            name: survey.fingerprint(value)
+            for name, value in values.items()
+            if isinstance(value, CONTAINERS) and any(map(torch.is_tensor, digests.leaves(value)))
+        }
+
         models = second_models(trainer)
         for name, callback in by_class(trainer.callback_handler.callbacks).items():
             attributes = getattr(callback, "__dict__", {}).items()
             models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
         trained = set(map(id, trainer.model.parameters()))
-        return held | {name: _sample(p for p in m.parameters() if id(p) not in trained) for name, m in models.items()}
+        return fingerprints | {
+            name: _sample(parameter for parameter in model.parameters() if id(parameter) not in trained)
+            for name, model in models.items()
+        }
 
     initial = sample()
     return lambda: [name for name, digest in sample().items() if digest != initial.get(name)]
 
 
 def _sample(parameters: Iterable[Any]) -> int:
-    shards = (one.to_local() if is_sharded(one) else getattr(one, "ds_tensor", one) for one in parameters)
-    return sum(digests.checksum(digests.sample_of(one)) for one in shards if digests.is_dense(one))
+    """Return a checksum of a few values from this rank's part of each parameter."""
+    shards = (
+        parameter.to_local() if is_sharded(parameter) else getattr(parameter, "ds_tensor", parameter)
+        for parameter in parameters
+    )
+    return sum(digests.checksum(digests.sample_of(shard)) for shard in shards if digests.is_dense(shard))
 
 
 def find_attributes(trainer: Any) -> Attributes:
-    """Return those of the trainer, its state, control and arguments, its callbacks, its collator and its model."""
+    """Return the attributes of the trainer, its state, control and arguments, its callbacks, collator and model."""
     known = [trainer.model_wrapped, trainer.model, *second_models(trainer).values()]
     known += [trainer.optimizer, trainer.lr_scheduler, getattr(trainer.accelerator, "scaler", None)]
     known += [trainer.train_dataset, trainer.eval_dataset, vars(trainer).get("_tr_loss")]
@@ -113,12 +123,16 @@ def find_attributes(trainer: Any) -> Attributes:
 
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> TrainingParts:
-    """Call once Trainer has wrapped the model and created the optimizer."""
+    """Return all that zrun saves of this training.
+
+    Call once Trainer has wrapped the model and created the optimizer.
+    """
     model = trainer.model_wrapped
     optimizer = trainer.optimizer
     scheduler = trainer.lr_scheduler
     if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
         raise ValueError("the optimizer runs inside the backward pass")
+
     models = second_models(trainer)
     scaler = getattr(trainer.accelerator, "scaler", None)
     attribute_state = AttributeState(find_attributes(trainer), loaded=loaded)
@@ -126,9 +140,11 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
         optimizer = None
         scheduler = None if model.lr_scheduler is not None else scheduler
     else:
-        owned = {id(parameter) for one in (model, *models.values()) for parameter in one.parameters()}
-        if loose := [one for group in optimizer.param_groups for one in group["params"] if id(one) not in owned]:
-            models["other-parameters"] = nn.ParameterList(loose)
+        owned = {id(parameter) for module in (model, *models.values()) for parameter in module.parameters()}
+        if loose_parameters := [
+            parameter for group in optimizer.param_groups for parameter in group["params"] if id(parameter) not in owned
+        ]:
+            models["other-parameters"] = nn.ParameterList(loose_parameters)
     extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": attribute_state}
     return TrainingParts(model, optimizer, scheduler, scaler, extras, attribute_state)
 
@@ -151,7 +167,10 @@ class LoopState:
                 self._arguments[name] = _arguments_in(export())
 
     def follow_loss(self, loss: torch.Tensor) -> None:
-        """transformers 4 keeps it in a local variable, which is seen only after a step."""
+        """Remember Trainer's running loss, and add the restored one to it once.
+
+        transformers 4 keeps it in a local variable, which is seen only after a step.
+        """
         self._loss, restored, self._restored_loss = loss, self._restored_loss, None
         if restored is not None:
             loss += restored.to(loss.device)
@@ -178,11 +197,15 @@ class LoopState:
         }
 
     def _without_arguments(self, name: str, exported: Any) -> Any:
-        """Leave out those that have not changed, so that the user can edit them before a resume."""
+        """Leave out a callback's arguments that have not changed, so that the user can edit them before a resume."""
         if not isinstance(exported, dict):
             return exported
-        given = self._arguments.get(name, {})
-        changed = {key: one for key, one in _arguments_in(exported).items() if key not in given or given[key] != one}
+        initial_arguments = self._arguments.get(name, {})
+        changed = {
+            key: value
+            for key, value in _arguments_in(exported).items()
+            if key not in initial_arguments or initial_arguments[key] != value
+        }
         return exported | {"args": changed}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -191,11 +214,13 @@ class LoopState:
         state = values["state"]
         callbacks = by_class(trainer.callback_handler.callbacks)
         self._restored_loss = saved["loss"]
+
         history = state["log_history"] = log_history.decode(saved.get("history", [])) + state["log_history"]
         if history and "train_runtime" in history[-1]:
             history.pop()  # the summary of a finished training, which is logged again
             if "history" not in saved:  # earlier releases saved a total that includes the running loss
                 self._restored_loss = None
+
         state["stateful_callbacks"] = trainer.state.stateful_callbacks | state["stateful_callbacks"]
         vars(trainer.state).update(state)
         vars(trainer).update(saved["counters"])
@@ -209,14 +234,19 @@ class LoopState:
 
     def _exporters(self) -> dict[str, Callable[[], Any]]:
         callbacks = by_class(self._trainer.callback_handler.callbacks).items()
-        return {name: one.state for name, one in callbacks if callable(getattr(type(one), "state", None))}
+        return {
+            name: callback.state for name, callback in callbacks if callable(getattr(type(callback), "state", None))
+        }
 
 
 def _import(callback: Any, exported: Any) -> None:
-    """Trainer would build a new callback from `args`. The script may still refer to this one."""
+    """Load an exported state into the existing callback.
+
+    Trainer would build a new callback from `args`. The script may still refer to this one.
+    """
     if isinstance(exported, dict):
-        now = _arguments_in(callback.state())
-        changed = {key: value for key, value in exported.get("args", {}).items() if now.get(key) != value}
+        arguments = _arguments_in(callback.state())
+        changed = {key: value for key, value in exported.get("args", {}).items() if arguments.get(key) != value}
         for key, value in (changed | exported.get("attributes", {})).items():
             setattr(callback, key, value)
 

@@ -17,9 +17,10 @@ def read_plan(values: Any, args: Any) -> Plan | None:
     The tuple's layout differs between versions of transformers. So only its first two values are taken by position, and
     they must agree with the TrainingArguments `args`.
     """
-    numbers = [one for one in values if type(one) is int] if isinstance(values, tuple) else []
+    numbers = [value for value in values if type(value) is int] if isinstance(values, tuple) else []
     if len(numbers) < 3 or list(values[:2]) != numbers[:2] or numbers[1] < 1:
         return None
+
     epochs, steps_per_epoch, *others = numbers
     if args.max_steps < 0:
         max_steps = math.ceil(args.num_train_epochs * steps_per_epoch)

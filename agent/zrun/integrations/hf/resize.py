@@ -14,7 +14,7 @@ from zrun.watch.rank.context import current_rank
 
 
 class TrainerResize:
-    """Belongs to the ManagedLoop of one call of `train`.
+    """Makes one call of `train` continue at the right sample after a *resize*, a change of the global batch.
 
     Trainer derives its epoch and batch from the step number that it loads, which is wrong from a resize on. So it loads
     the `stub_step`, which stands for the right place, and gets the real step back before the training begins. The stub
@@ -40,6 +40,7 @@ class TrainerResize:
         self._loading.around("Trainer._load_optimizer_and_scheduler", self._load_scheduler, on=self._trainer)
 
     def plan(self, plan: Plan, loader: Any) -> None:
+        """Compute the position in the present batches, and the `stub_step` that stands for it."""
         args = self._trainer.args
         accumulation = args.gradient_accumulation_steps
         length = length_of(loader)

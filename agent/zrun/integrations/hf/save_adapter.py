@@ -22,11 +22,12 @@ _ARGUMENTS: Final = "training_args.bin"
 
 
 class TrainerSaves(StagedSaves):
-    """Points `output_dir` at the hidden folder for one save, which subclasses follow too."""
+    """Calls Trainer's own save, with `output_dir` pointing at zrun's hidden folder. Subclasses follow that too."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         args = trainer.args
+        # With `enable_jit_checkpoint`, Trainer's own signal handler saves for this signal.
         handler_saves = getattr(args, "enable_jit_checkpoint", False) and sigterm.awaited_signal(current_rank())
         self.enabled = args.save_strategy != "no" and not handler_saves and trainer.hp_search_backend is None
 
@@ -39,6 +40,7 @@ class TrainerSaves(StagedSaves):
         # An upload to the Hub would copy the weights over those in the output directory.
         with _set_for_now(args, "output_dir", str(path.parent)), _set_for_now(args, "push_to_hub", value=False):
             trainer._save_checkpoint(trainer.model_wrapped, trial=None)  # noqa: SLF001 - it has no public name
+        # Trainer has stored the changed arguments, so replace them with the real ones.
         if args.should_save and (path / _ARGUMENTS).exists():
             torch.save(args, path / _ARGUMENTS)
 
@@ -49,12 +51,12 @@ class TrainerSaves(StagedSaves):
 
 @contextmanager
 def _set_for_now(owner: Any, name: str, value: object) -> Iterator[None]:
-    before = getattr(owner, name)
+    previous_value = getattr(owner, name)
     setattr(owner, name, value)
     try:
         yield
     finally:
-        setattr(owner, name, before)
+        setattr(owner, name, previous_value)
 
 
 def without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwargs: Any) -> list[str]:
@@ -76,10 +78,12 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
     if not best_step or (staging.current() is None and not is_extra):
         yield
         return
-    best = state.best_model_checkpoint
+
+    best_checkpoint = state.best_model_checkpoint
 
     def save_state(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        state.best_model_checkpoint = best  # the rotation follows
+        """Undo Trainer's new choice of the best checkpoint, just before it writes its state."""
+        state.best_model_checkpoint = best_checkpoint  # the rotation follows
         return save(*args, **kwargs)
 
     on_state = Patches(patches.feature, patches.module)
@@ -88,7 +92,7 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
         yield
     finally:
         on_state.remove()
-        state.best_model_checkpoint = best
+        state.best_model_checkpoint = best_checkpoint
 
 
 def _is_extra_save(trainer: Any, step: int) -> bool:

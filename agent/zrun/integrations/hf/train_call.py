@@ -97,9 +97,10 @@ class TrainCall:
         self._checkpoints.finish()
 
     def _choose(self, stack: ExitStack) -> Any:
+        """Return the `resume_from_checkpoint` to give to Trainer, and put the clean-ups on the `stack`."""
         trainer = self.trainer
         callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
-        callback = next((one for one in callbacks if isinstance(one, ResumingCallback)), None)
+        callback = next((callback for callback in callbacks if isinstance(callback, ResumingCallback)), None)
         is_searching = getattr(trainer, "hp_search_backend", None) is not None
         source = ResumeSource()
         if is_on("trainer-resume") and self._requested is not False and not is_searching:
@@ -126,6 +127,7 @@ class TrainCall:
         if own_state is not None:
             self._restores_state = True
             return own_state
+
         if isinstance(resume, str):
             self._checkpoints.report_omissions(resume)
             if source.is_of_job or callback is not None:
@@ -240,11 +242,12 @@ def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
         return False  # only weights
     if state["global_step"] >= max_steps:
         return True
-    stops_early = any(type(one).__name__ == _EARLY_STOPPING for one in trainer.callback_handler.callbacks)
+
+    stops_early = any(type(callback).__name__ == _EARLY_STOPPING for callback in trainer.callback_handler.callbacks)
     if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
         return False
     saved = (state.get("stateful_callbacks") or {}).get(_EARLY_STOPPING, [])
     return any(
-        one["attributes"]["early_stopping_patience_counter"] >= one["args"]["early_stopping_patience"] > 0
-        for one in (saved if isinstance(saved, list) else [saved])
+        stopper["attributes"]["early_stopping_patience_counter"] >= stopper["args"]["early_stopping_patience"] > 0
+        for stopper in (saved if isinstance(saved, list) else [saved])
     )

@@ -27,7 +27,11 @@ _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start 
 
 
 class Fit:
-    """One call of Trainer.fit on one rank. It patches only this trainer, until `end`."""
+    """Does ZrunCallback's work for one call of Trainer.fit on one rank.
+
+    It chooses the checkpoint to load, returns the loaders to their position, seeds each batch, and seals each save. For
+    that it patches only this trainer, until `end`.
+    """
 
     def __init__(self, trainer: Any, seed: int, patches: Patches) -> None:
         self.trainer = trainer
@@ -39,6 +43,7 @@ class Fit:
         self._steps_done = 0
         self._patches = patches
         self._call.has_callback = True
+
         patches.around("Trainer.save_checkpoint", self._save, on=trainer)
         patches.around("_CheckpointConnector.resume_start", self._resume, on=trainer._checkpoint_connector)  # noqa: SLF001
         patches.around("_FitLoop.setup_data", self._set_up_data, on=trainer.fit_loop)
@@ -64,21 +69,32 @@ class Fit:
         return original(str(path) if path is not None else None, *args, **kwargs)
 
     def _choose(self, argument: Any) -> Selection:
+        """Choose among the job's checkpoints and the script's `ckpt_path`, the `argument`. Collective."""
         argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
         if self.exact.context.settings.resume == "never" and not argument:
             return Selection(None)
-        searched = checkpoints.search_dirs(self.trainer)
+
+        search_folders = checkpoints.search_dirs(self.trainer)
         recorded = self._call.checkpoints
         earlier = map(checkpoints.to_candidate, recorded.paths if recorded is not None else ())
-        own = CheckpointList(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
+        job_checkpoints = CheckpointList(
+            newest_first([*checkpoints.list_checkpoints(search_folders), *earlier]), search_folders[0], _HINT
+        )
+
         requested = None
         if argument and not is_remote(argument):
-            named = Path(argument).absolute()
+            named_path = Path(argument).absolute()
             folders = checkpoints.checkpoint_dirs(self.trainer)
-            inside = named.resolve().parent in {folder.resolve() for folder in folders}
-            candidates = checkpoints.list_checkpoints(folders) if inside else [checkpoints.to_candidate(named)]
-            requested = CheckpointList(candidates, named, "choose another one with fit(ckpt_path=PATH)")
-        return self.exact.choose(own, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero)
+            is_in_checkpoint_folder = named_path.resolve().parent in {folder.resolve() for folder in folders}
+            candidates = (
+                checkpoints.list_checkpoints(folders)
+                if is_in_checkpoint_folder
+                else [checkpoints.to_candidate(named_path)]
+            )
+            requested = CheckpointList(candidates, named_path, "choose another one with fit(ckpt_path=PATH)")
+        return self.exact.choose(
+            job_checkpoints, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero
+        )
 
     # Data position
 
@@ -88,21 +104,23 @@ class Fit:
     def _set_up_data(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Restore the data position. Lightning restarts a stateless loader, in epoch 0's order if it has workers."""
         loop = self.trainer.fit_loop
-        first = loop._combined_loader is None  # noqa: SLF001
+        is_first_call = loop._combined_loader is None  # noqa: SLF001
         self.exact.begin_epoch(self._epoch())
         result = original(*args, **kwargs)
-        done = self._batches_done()
+
+        batches_done = self._batches_done()
         fetcher = loop._data_fetcher  # noqa: SLF001
-        if not first or fetcher is None or not (done or self._epoch()):
+        if not is_first_call or fetcher is None or not (batches_done or self._epoch()):
             return result
+
         loaders = loop._combined_loader.flattened  # noqa: SLF001
-        for text in _resume_warnings(loaders, done):
+        for text in _resume_warnings(loaders, batches_done):
             self.exact.warn(text)
         if not all(map(has_state_dict, loaders)):
             loop._combined_loader.reset()  # noqa: SLF001
             checkpoints.set_sampler_epoch(loaders, self._epoch())
             self.exact.begin_epoch(self._epoch())
-            with self.exact.skipping(done):
+            with self.exact.skipping(batches_done):
                 iter(fetcher)
         return result
 
@@ -131,7 +149,7 @@ class Fit:
             exact.note(self._chosen, trainer.global_step, None)
 
     def _track_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """After all `on_train_start` hooks, which may freeze modules."""
+        """Start tracking the model after all `on_train_start` hooks, which may freeze modules."""
         result = original(*args, **kwargs)
         self._track_models()
         return result
@@ -143,6 +161,7 @@ class Fit:
 
     def batch_begins(self, index: int) -> None:
         self._steps_done = self.trainer.global_step
+        # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
         self.exact.seed_step((self._epoch() << 32) + index + 1)
 
     def batch_ends(self) -> None:

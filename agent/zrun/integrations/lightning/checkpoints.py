@@ -1,4 +1,4 @@
-"""Lists and validates Lightning checkpoints without unpickling them, and finds loaders that cannot be resumed."""
+"""Lists and validates Lightning's checkpoints without unpickling them."""
 
 import re
 from pathlib import Path
@@ -14,16 +14,16 @@ _VERSION: Final = re.compile(r"version_\d+")
 
 def checkpoint_dirs(trainer: Any) -> list[Path]:
     """Return the local ModelCheckpoint directories, including those of other `version_N` runs."""
-    result: list[Path] = []
+    folders: list[Path] = []
     for callback in trainer.checkpoint_callbacks:
         dirpath = getattr(callback, "dirpath", None)
         if dirpath is None or is_remote(dirpath):
             continue
         folder = Path(dirpath).absolute()
-        result.append(folder)
+        folders.append(folder)
         if _VERSION.fullmatch(folder.parent.name):
-            result += sorted(folder.parent.parent.glob(f"version_*/{folder.name}"))
-    return list(dict.fromkeys(result))
+            folders += sorted(folder.parent.parent.glob(f"version_*/{folder.name}"))
+    return list(dict.fromkeys(folders))
 
 
 def is_in_checkpoint_dir(trainer: Any, path: Path) -> bool:
@@ -38,8 +38,8 @@ def search_dirs(trainer: Any) -> list[Path]:
 
 def list_checkpoints(folders: list[Path]) -> list[Candidate]:
     """List the checkpoints, newest first. Symbolic links are skipped."""
-    result = [to_candidate(entry) for folder in folders for entry in _list_dir(folder)]
-    return sorted(result, key=lambda candidate: (candidate.step, candidate.path.name), reverse=True)
+    candidates = [to_candidate(entry) for folder in folders for entry in _list_dir(folder)]
+    return sorted(candidates, key=lambda candidate: (candidate.step, candidate.path.name), reverse=True)
 
 
 def _list_dir(folder: Path) -> list[Path]:

@@ -29,7 +29,10 @@ _DEFAULT_EPOCHS: Final = 1000
 
 
 class DataPosition:
-    """An extra that follows Lightning's fetcher. `begin_epoch` and `read` are its `__iter__` and `__next__`.
+    """Follows the reads of the training's loaders, so that their position is saved with the model.
+
+    Lightning reads them through its *fetcher*, whose `__iter__` and `__next__` are wrapped by `begin_epoch` and `read`.
+    Loading only keeps the state. The driver then calls `fit_to_epoch` and `replay`.
 
     Each epoch has an EpochReader, which returns to the position. Their cursor lasts as long as the loaders do.
     """
@@ -44,7 +47,10 @@ class DataPosition:
         self._others = OtherLoaders(self._validation_loaders)
         self._reader = EpochReader(self._guard, None)
         self._at_first_read: dict[str, Any] | None = None
-        """A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read."""
+        """The generators' states at the epoch's first read.
+
+        A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read.
+        """
         self._replaying = False
         self._saved: dict[str, Any] = {}
 
@@ -57,7 +63,7 @@ class DataPosition:
         return list(self._trainer.fit_loop._combined_loader.flattened)
 
     def _validation_loaders(self, needed: Collection[str]) -> dict[str, Any]:
-        """Return them by their number. Lightning may not create them before it validates, unless some are `needed`."""
+        """Return the validation loaders by their number. If some are `needed`, have Lightning create them now."""
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop.val_loop
         if needed and loop._combined_loader is None:
@@ -66,19 +72,19 @@ class DataPosition:
             loop.setup_data()
             trainer.training = True
             loop._last_val_dl_reload_epoch = reloaded
-        return {str(number): one for number, one in enumerate(getattr(loop._combined_loader, "flattened", ()))}
+        return {str(number): loader for number, loader in enumerate(getattr(loop._combined_loader, "flattened", ()))}
 
     def owns(self, fetcher: Any) -> bool:
         return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
 
     def _new_reader(self) -> EpochReader:
         loaders = self.loaders
-        together = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
+        source = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
         cursor = self._reader.cursor
         cursor.end_pass()
         if list(map(id, cursor.loaders)) != list(map(id, loaders)):
             cursor = Cursor(loaders, self._guard.wrap(self._managed.gather))
-        return EpochReader(self._guard, together, self._others, cursor)
+        return EpochReader(self._guard, source, self._others, cursor)
 
     def end_pass(self) -> None:
         """Let the streams begin their next pass as if no seek had been made."""
@@ -134,14 +140,14 @@ class DataPosition:
     def seek_from_checkpoint(self, *, seeded: bool) -> None:
         """Return to the position of Lightning's checkpoint, at which a stream would begin again. Collective."""
         trainer = self._trainer
-        kept = None
+        position = None
         with self._guard:
-            kept = checkpoint_positions.load(self._managed, trainer.global_step)
-        if kept is None or kept["place"] != self._place():
+            position = checkpoint_positions.load(self._managed, trainer.global_step)
+        if position is None or position["place"] != self._place():
             return
         if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
             return
-        self._saved = kept
+        self._saved = position
         with preserve_states():
             self.replay(seeded=seeded)
 
@@ -178,16 +184,21 @@ class DataPosition:
             return
         if saved["batching"] == [trainer.world_size, loop.max_batches]:
             return
+
         current = loop.epoch_loop.batch_progress.current
-        before = saved["batching"][1]
-        done = current.ready * loop.max_batches // before if max(before, loop.max_batches) < float("inf") else 0
-        done -= done % trainer.accumulate_grad_batches
-        vars(current).update(dict.fromkeys(vars(current), done))
-        saved |= {"moved": done, "own": None, "fetched": None}
+        saved_length = saved["batching"][1]
+        batches_done = (
+            current.ready * loop.max_batches // saved_length
+            if max(saved_length, loop.max_batches) < float("inf")
+            else 0
+        )
+        batches_done -= batches_done % trainer.accumulate_grad_batches
+        vars(current).update(dict.fromkeys(vars(current), batches_done))
+        saved |= {"moved": batches_done, "own": None, "fetched": None}
         current_rank().report_risk(
             Risk.INEXACT_RESUME,
             f"the number of ranks or of batches has changed, so epoch {trainer.current_epoch} continues at batch "
-            f"{done} and may repeat or omit samples",
+            f"{batches_done} and may repeat or omit samples",
             "Keep the number of ranks and the batch size for an exact resume.",
         )
 
@@ -201,6 +212,7 @@ class DataPosition:
             self._reader.move_to(saved["moved"])
         self._reader.prepare(self._trainer.current_epoch, seeded=seeded)
         self._reader.begin_epoch()
+
         self.resuming = False
         self._replaying = True
         try:
@@ -237,10 +249,11 @@ class DataPosition:
         self._reader.batches = batches
 
     def _is_indexed(self) -> bool:
+        """Return whether there is one plain loader of a map-style dataset, whose sampler can skip without reading."""
         first, *others = self.loaders
         same_passes = isinstance(first, DataLoader) and type(first).__iter__ is DataLoader.__iter__
-        plain = type(first) is DataLoader or (same_passes and self._reader.knows_workers)
-        return not others and plain and not isinstance(first.dataset, IterableDataset)
+        is_plain = type(first) is DataLoader or (same_passes and self._reader.knows_workers)
+        return not others and is_plain and not isinstance(first.dataset, IterableDataset)
 
     def _skipping_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""

@@ -37,7 +37,10 @@ from zrun.watch.steps.framework import framework_steps_of
 
 _installed: list[Patches] = []
 _running: list["ManagedLoop"] = []
-"""Nothing is stored on a trainer while it trains, because scripts copy and pickle it."""
+"""The loops of the calls of `fit` in progress.
+
+Nothing is stored on a trainer while it trains, because scripts copy and pickle it.
+"""
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
@@ -62,6 +65,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 def _dispatch(
     method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
+    """Pass a call of Lightning's to that `method` of its trainer's loop, or just make it if there is no such loop."""
     for loop in _running:
         if loop.trainer is getattr(owner, "trainer", owner) and loop.is_needed:
             return method(loop, partial(original, owner, *args, **kwargs))
@@ -69,6 +73,7 @@ def _dispatch(
 
 
 def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
+    """Do as `_dispatch` does, for the fetcher of a loop's training data."""
     for loop in _running:
         if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
@@ -133,19 +138,23 @@ class ManagedLoop:
         self.before_restore: Callable[[], None] | None = None
         self.facts: dict[str, Any] = {}
         """ZrunCallback's values in the position."""
+
         self._has_callback = has_callback
         self._state = LoopState(trainer)
         self._resize = FitResize(trainer, self.data)
         self._files = files
         files.locate = self._resize.record
         self._hooks: HookState
-        """Once the saving has started."""
+        """It is set once the saving has started."""
         self._loaded = LoadedAttributes()
+
         self._saved: Saved | None = None
-        """Until the loop is back at the safe point."""
+        """The position to resume at, until the loop is back at that safe point."""
         self._staged = False
+        """Lightning has begun the real training, as opposed to a tuner's trials."""
         self._started = False
         self._framework_saved = -1
+        """The step of Lightning's newest checkpoint."""
         _running.append(self)
 
     @property
@@ -203,12 +212,14 @@ class ManagedLoop:
         trainer = self.trainer
         if not (self._staged and self.is_needed):
             return
+
         if self._saved is not None and self.before_restore is not None:
             self.before_restore()
         if self._saved is not None:
             self._resize.note_schedulers()
         make_adapter = None if self._has_callback else partial(LightningSaves, trainer)
         self.managed.start(self._collect, trainer.global_step, make_adapter)
+
         if self._saved is not None:
             with self.managed.restoring():
                 self._resize.plan()
@@ -231,7 +242,7 @@ class ManagedLoop:
         attribute_state = self._hooks.attribute_state
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers = []
-            schedulers = [one for one in schedulers if one is not model.lr_scheduler]
+            schedulers = [scheduler for scheduler in schedulers if scheduler is not model.lr_scheduler]
         extras = {
             "fit-loop": self._state,
             "fit-data": self.data,
@@ -256,6 +267,7 @@ class ManagedLoop:
     # Epochs and steps
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
+        """Run the hooks at an epoch's start. In the resumed epoch, undo what they do to the restored state."""
         self._resize.resizer.begin_epoch(self.trainer.current_epoch)
         if self._saved is None or not self._started:
             return original()
@@ -265,18 +277,21 @@ class ManagedLoop:
         return None
 
     def advance(self, original: Callable[[], Any]) -> Any:
+        """Run one batch, after the safe point of the previous step. A resume first returns to the saved batch."""
         managed = self.managed
         if not self._started:
             return original()
         with managed.guard:
             if managed.active:
                 self._hooks.attribute_state.epoch_began()
+
         if self._saved is not None:
             self._return_to_safe_point()
         elif self._resize.from_checkpoint and managed.active and not self._resize.resizer.is_resized:
             self.data.seek_from_checkpoint(seeded=self._has_callback)
         self._resize.before_read(has_callback=self._has_callback)
         managed.safe_point(self.trainer.global_step, self._locate)
+
         result = original()
         with managed.guard:
             self._state.merge_logged()

@@ -39,6 +39,7 @@ class FitCall:
     own_state: bool = False
     """zrun restores its own state, so Lightning loads nothing."""
     requested: Any = None
+    """The checkpoint that the script has asked for."""
 
 
 _running: dict[int, FitCall] = {}
@@ -85,6 +86,7 @@ def _restore(
     trainer: Any = getattr(connector, "trainer", None)
     if (fit := _running.get(id(trainer))) is None or fit.checkpoints is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
+
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
     files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
     fit.checkpoints = FrameworkCheckpoints(
@@ -95,6 +97,7 @@ def _restore(
         from zrun.integrations.lightning import driver  # it needs zrun.state
 
         fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
+
     managed = None if fit.loop is None else fit.loop.managed
     source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
     if fit.loop is not None and source.state is not None:
@@ -103,6 +106,7 @@ def _restore(
         return original(connector, None, *args, **kwargs)
     if source.checkpoint is None:
         return original(connector, checkpoint_path, *args, **kwargs)
+
     bound = inspect.signature(original).bind(connector, source.checkpoint, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
@@ -110,7 +114,10 @@ def _restore(
 
 
 def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """A checkpoint that zrun has chosen is of this same training, even if its folder has another name now."""
+    """Let each ModelCheckpoint keep its ranking of the best checkpoints.
+
+    A checkpoint that zrun has chosen is of this same training, even if its folder has another name now.
+    """
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
         if (fit := fit_of(trainer)).checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested):
@@ -136,10 +143,13 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
 
 
 def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *args: Any, **kwargs: Any) -> bool:
-    """Lightning spares only the checkpoint that it has loaded, and after a restart that is not the starting one."""
-    given = dict(zip(("trainer", "previous"), args, strict=False)) | kwargs
-    saved = fit_of(given.get("trainer")).checkpoints
-    is_start = saved is not None and Path(given["previous"]).resolve() in saved.starting_points
+    """Keep the checkpoint from which the job has started.
+
+    Lightning spares only the checkpoint that it has loaded, and after a restart that is not the starting one.
+    """
+    arguments = dict(zip(("trainer", "previous"), args, strict=False)) | kwargs
+    fit_checkpoints = fit_of(arguments.get("trainer")).checkpoints
+    is_start = fit_checkpoints is not None and Path(arguments["previous"]).resolve() in fit_checkpoints.starting_points
     return not is_start and original(callback, *args, **kwargs)
 
 
@@ -171,6 +181,7 @@ def model_changes(trainer: Any) -> ModelChanges:
 
 
 def _describe(trainer: Any, requested: Any) -> Call:
+    """Describe this call of `fit`, so that a later attempt can recognize it."""
     module = trainer.lightning_module
     directory = re.sub(r"/version_\d+/", "/version_N/", str(checkpoints.search_dirs(trainer)[0]))
     rates = [

@@ -21,7 +21,7 @@ _LIGHTNINGS_OWN: Final = frozenset(
 
 
 def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attributes:
-    """Return those of the module, the data module, the callbacks, the collators, and the trainer with its state."""
+    """Return the attributes of the module, data module, callbacks and collators, and of the trainer and its state."""
     collators = [getattr(loader, "collate_fn", None) for loader in loaders]
 
     def owners() -> dict[str, Any]:
@@ -38,16 +38,19 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
 
 
 class HookState:
-    """An extra, like its `attribute_state`. Create it after `on_train_start`. `restore` applies what was loaded."""
+    """Saves the counters of each ModelCheckpoint with the model, and owns the `attribute_state` that saves the rest.
+
+    Create it after `on_train_start`. Loading only keeps the state, and `restore` applies it.
+    """
 
     def __init__(
         self, trainer: Any, loaders: list[Any], known: list[Any], loaded: LoadedAttributes | None = None
     ) -> None:
         self._trainer = trainer
         self._saved: dict[str, Any] = {}
-        found = find_attributes(trainer, loaders, known)
+        attributes = find_attributes(trainer, loaders, known)
         self.attribute_state = AttributeState(
-            found, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
+            attributes, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
         )
 
     def _savers(self) -> dict[str, Any]:
@@ -70,11 +73,13 @@ class HookState:
         for name, state in self._saved.pop("exported", {}).items():
             records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
         for name, old in self._saved.pop("changed", {}).items():
-            values = {key: {"tensors": one, "on_cpu": key in old["on_host"]} for key, one in old["values"].items()}
-            for key, held in (values | {key: {"omitted": ""} for key in old["created"]}).items():
-                records.setdefault(f"{name}.{key}", held)
+            values = {
+                key: {"tensors": tensors, "on_cpu": key in old["on_host"]} for key, tensors in old["values"].items()
+            }
+            for key, record in (values | {key: {"omitted": ""} for key in old["created"]}).items():
+                records.setdefault(f"{name}.{key}", record)
         for name, saver in self._savers().items():
-            if "state" in (held := records.get(f"{name}.{SELF}", {})):
-                held["state"] = moved_folder.carry_over(self._trainer, saver, held["state"])
+            if "state" in (record := records.get(f"{name}.{SELF}", {})):
+                record["state"] = moved_folder.carry_over(self._trainer, saver, record["state"])
                 vars(saver).update(self._saved["counters"].get(name, {}))
         self.attribute_state.apply(final=final, quiet=finished)

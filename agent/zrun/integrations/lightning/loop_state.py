@@ -18,7 +18,11 @@ _PUBLISHED: Final = ("_callback_metrics", "_logged_metrics", "_progress_bar_metr
 
 
 class LoopState:
-    """An extra. Loading only keeps the state, and the driver applies it piece by piece."""
+    """Saves Lightning's loop counters and logged values with the model.
+
+    Loading only keeps the state. The driver applies it in stages, with `restore_counters` and `restore_metrics`, and
+    then calls `merge_logged` after each batch.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -27,39 +31,44 @@ class LoopState:
         """The restored sums of `self.log(on_epoch=True)`, until Lightning has created their entries again."""
 
     def _loops(self) -> Iterator[tuple[str, Any]]:
+        """Yield the fit loop and all loops nested in it, each with its path. Only a loop has `restarting`."""
         loops = [("fit", self._trainer.fit_loop)]
         for path, loop in loops:  # grows during the iteration
             yield path, loop
-            loops += [(f"{path}.{name}", one) for name, one in vars(loop).items() if hasattr(type(one), "restarting")]
+            loops += [
+                (f"{path}.{name}", member) for name, member in vars(loop).items() if hasattr(type(member), "restarting")
+            ]
 
     def _trackers(self) -> Iterator[tuple[str, Any]]:
+        """Yield the objects in which those loops count their progress, each with its path."""
         for path, loop in self._loops():
-            yield from ((f"{path}.{name}", one) for name, one in vars(loop).items() if name.endswith("progress"))
+            yield from ((f"{path}.{name}", member) for name, member in vars(loop).items() if name.endswith("progress"))
 
     def _metrics(self) -> Iterator[tuple[str, Any]]:
         """The module's torchmetrics, whose state_dict() is empty by default."""
         modules = self._trainer.lightning_module.named_modules()
-        return ((name, one) for name, one in modules if {"_defaults", "_update_count"} <= vars(one).keys())
+        return ((name, module) for name, module in modules if {"_defaults", "_update_count"} <= vars(module).keys())
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
         epoch_loop = self._trainer.fit_loop.epoch_loop
         published = {name: getattr(trainer._logger_connector, name) for name in _PUBLISHED}
         sums = {
-            key: [one.value, getattr(one, "cumulated_batch_size", None)]
-            for key, one in epoch_loop._results.items()
-            if one.is_tensor and one.meta.on_epoch and not one.has_reset
+            key: [entry.value, getattr(entry, "cumulated_batch_size", None)]
+            for key, entry in epoch_loop._results.items()
+            if entry.is_tensor and entry.meta.on_epoch and not entry.has_reset
         }
         metrics = {
-            name: {key: _bounded(getattr(one, key)) for key in (*one._defaults, "_update_count")}
-            for name, one in self._metrics()
+            name: {key: _bounded(getattr(metric, key)) for key in (*metric._defaults, "_update_count")}
+            for name, metric in self._metrics()
         }
         logged = {"published": published, "sums": self._unmerged | sums, "metrics": metrics}
+
         return {
             "trackers": {path: tracker.state_dict() for path, tracker in self._trackers()},
             "counters": {path: _plain_counters(loop) for path, loop in self._loops()},
             "validated": dict(epoch_loop.val_loop._seen_batches_per_dataloader),
-            "metric_forms": {name: _form_of(one) for name, one in self._metrics()},
+            "metric_forms": {name: _form_of(metric) for name, metric in self._metrics()},
             "should_stop": bool(trainer.should_stop),
             **tree_map_only(torch.Tensor, torch.Tensor.detach, logged),
         }
@@ -98,6 +107,7 @@ class LoopState:
         for name, values in saved["published"].items():
             getattr(trainer._logger_connector, name).update(values)
         self._unmerged = saved["sums"]
+
         for name, metric in self._metrics():
             values = saved["metrics"].get(name, {})
             form = _form_of(metric)
@@ -113,7 +123,7 @@ class LoopState:
                 )
 
     def merge_logged(self) -> None:
-        """Call after each batch."""
+        """Add each restored sum to Lightning's entry for it, once the module has logged that value again."""
         if not self._unmerged:
             return
         epoch_loop = self._trainer.fit_loop.epoch_loop
@@ -121,8 +131,8 @@ class LoopState:
             entry = epoch_loop._results[key]
             (value, count) = self._unmerged.pop(key)
             value = value.to(entry.value.device)
-            extreme = entry.meta.is_max_reduction or entry.meta.is_min_reduction
-            entry.value = entry.meta.reduce_fx(value, entry.value) if extreme else value + entry.value
+            is_extreme = entry.meta.is_max_reduction or entry.meta.is_min_reduction
+            entry.value = entry.meta.reduce_fx(value, entry.value) if is_extreme else value + entry.value
             if count is not None:
                 entry.cumulated_batch_size = count.to(value.device) + entry.cumulated_batch_size
         if epoch_loop._num_ready_batches_reached():
@@ -140,7 +150,10 @@ def _form_of(metric: Any) -> list[Any]:
 
 
 def _bounded(state: Any) -> Any:
-    """A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed."""
-    if isinstance(state, list) and len(state) > MAX_TENSORS and len({one.shape[1:] for one in state}) == 1:
-        return [torch.cat([one if one.ndim else one[None] for one in state])]
+    """Join a long list of tensors into one.
+
+    A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed.
+    """
+    if isinstance(state, list) and len(state) > MAX_TENSORS and len({tensor.shape[1:] for tensor in state}) == 1:
+        return [torch.cat([tensor if tensor.ndim else tensor[None] for tensor in state])]
     return state

@@ -22,26 +22,34 @@ def is_model_checkpoint(callback: Any) -> bool:
 
 def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, Any]:
     """Return the callback's saved `state`, as if it had always used its present folder. Collective."""
-    old = state.get("dirpath")
-    new = callback.dirpath
-    if old is None or new is None or str(old) == str(new):
+    old_folder = state.get("dirpath")
+    new_folder = callback.dirpath
+    if old_folder is None or new_folder is None or str(old_folder) == str(new_folder):
         return state
-    kept = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
-    local = trainer.is_global_zero and not (is_remote(old) or is_remote(new))
-    moved = trainer.strategy.broadcast({path: _link(path, str(old), str(new)) for path in kept} if local else {})
+
+    kept_paths = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
+    makes_links = trainer.is_global_zero and not (is_remote(old_folder) or is_remote(new_folder))
+    new_paths = trainer.strategy.broadcast(
+        {path: _link(path, str(old_folder), str(new_folder)) for path in kept_paths} if makes_links else {}
+    )
+
     return (
         state
-        | {key: moved.get(state[key], state[key]) for key in _PATHS if key in state}
-        | {"best_k_models": {moved.get(path, path): score for path, score in state.get("best_k_models", {}).items()}}
-        | {"dirpath": new}
+        | {key: new_paths.get(state[key], state[key]) for key in _PATHS if key in state}
+        | {
+            "best_k_models": {
+                new_paths.get(path, path): score for path, score in state.get("best_k_models", {}).items()
+            }
+        }
+        | {"dirpath": new_folder}
     )
 
 
-def _link(path: str, old: str, new: str) -> str:
+def _link(path: str, old_folder: str, new_folder: str) -> str:
     """Return the checkpoint's path from now on. Its seal and rank files come along."""
     with suppress(OSError, ValueError):
         source = Path(path)
-        target = Path(new) / source.relative_to(old)
+        target = Path(new_folder) / source.relative_to(old_folder)
         source.lstat()
         target.parent.mkdir(parents=True, exist_ok=True)
         for entry in (source, *source.parent.glob(f".{glob.escape(source.name)}.zrun-*")):

@@ -51,7 +51,7 @@ class _Progress:
     def __init__(self, observers: Observers) -> None:
         self._observers = observers
         self._phases: list[tuple[Phase, str]] = []
-        """Those before the evaluations in progress. A sanity check runs a validation."""
+        """The phase before each evaluation in progress. They nest, because a sanity check runs a validation."""
         self._callbacks: dict[int, Any] = {}
         """By the id of each trainer that is inside a hook, the list that it had when that began."""
         guard = observers.guard
@@ -96,9 +96,9 @@ class _Progress:
             rank.enter_phase(Phase.EVAL)
 
     def _end_evaluation(self, _trainer: Any) -> None:
-        before = self._phases.pop()
+        previous_phase = self._phases.pop()
         if self._observers.training.in_training_thread():
-            self._observers.rank.enter_phase(*before)
+            self._observers.rank.enter_phase(*previous_phase)
 
 
 def _total(trainer: Any) -> int | None:

@@ -16,9 +16,12 @@ from zrun.watch.objects.shards import address, is_sharded, local_of
 
 
 class _CopyOnWrite(TorchDispatchMode):
+    """Sees each torch operation, and copies any of the `tensors` to the host before the first one that writes to it."""
+
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._untouched: dict[int, list[torch.Tensor]] = {}
+        """The tensors that have no copy yet, by their address."""
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         for tensor in tensors:
             if place := address(tensor):
@@ -26,10 +29,10 @@ class _CopyOnWrite(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         schema = getattr(getattr(func, "_schema", None), "arguments", ())
-        given = dict(zip((argument.name for argument in schema), args, strict=False)) | (kwargs or {})
+        arguments = dict(zip((argument.name for argument in schema), args, strict=False)) | (kwargs or {})
         for argument in schema:
             if argument.alias_info is not None and argument.alias_info.is_write:
-                self.copy(tree_leaves(given.get(argument.name)))
+                self.copy(tree_leaves(arguments.get(argument.name)))
         return func(*args, **(kwargs or {}))
 
     def copy(self, written: list[Any]) -> None:
@@ -38,28 +41,34 @@ class _CopyOnWrite(TorchDispatchMode):
                 self._copies.append((tensor, tensor.to("cpu", copy=True)))
 
     def undo(self) -> None:
-        for tensor, before in self._copies:
-            if not torch.equal(tensor.cpu(), before):  # a constant buffer may be read-only
-                tensor.copy_(before)
+        for tensor, original_values in self._copies:
+            if not torch.equal(tensor.cpu(), original_values):  # a constant buffer may be read-only
+                tensor.copy_(original_values)
 
 
 @contextmanager
 def undone(trainer: Any) -> Iterator[None]:
     """Restore the parameters, buffers, module flags, optimizers and schedulers after the block."""
     model = trainer.strategy.model
-    parameters = [(one, one.data, one.requires_grad) for one in model.parameters()]
+    parameters = [(parameter, parameter.data, parameter.requires_grad) for parameter in model.parameters()]
     modes = [(module, module.training) for module in model.modules()]
-    schedulers = [(one.scheduler, deepcopy(one.scheduler.state_dict())) for one in trainer.lr_scheduler_configs]
+    schedulers = [
+        (config.scheduler, deepcopy(config.scheduler.state_dict())) for config in trainer.lr_scheduler_configs
+    ]
+
+    # These are the dicts whose entries a hook may replace.
     tables = [module._buffers for module in model.modules()]  # noqa: SLF001 - a hook may assign a new tensor
     for optimizer in trainer.optimizers:
         state = getattr(optimizer, "state", {})
-        tables += [*optimizer.param_groups, state, *(one for one in state.values() if isinstance(one, dict))]
+        tables += [*optimizer.param_groups, state, *(entry for entry in state.values() if isinstance(entry, dict))]
     contents = [(table, dict(table)) for table in tables]
-    held = [value for table in tables for value in table.values() if isinstance(value, torch.Tensor)]
-    writes = _CopyOnWrite([*(data for _, data, _ in parameters), *held])
+    table_tensors = [value for table in tables for value in table.values() if isinstance(value, torch.Tensor)]
+
+    writes = _CopyOnWrite([*(data for _, data, _ in parameters), *table_tensors])
     writes.copy(list(model.buffers()))  # batch norm does not declare that it writes them
     with writes:
         yield
+
     for scheduler, state in schedulers:
         scheduler.load_state_dict(state)
     for table, content in contents:

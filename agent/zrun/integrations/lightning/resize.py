@@ -16,7 +16,7 @@ from zrun.watch.rank.context import current_rank
 
 
 class FitResize:
-    """Belongs to the ManagedLoop of one call of `fit`.
+    """Makes one call of `fit` continue at the right sample after a *resize*, a change of the global batch.
 
     Lightning counts its steps apart from the batches of the epoch, so only the latter move, and `max_steps` if the
     script has computed that from the size.
@@ -28,7 +28,7 @@ class FitResize:
     def __init__(self, trainer: Any, data: DataPosition) -> None:
         self.resizer = Resizer(current_rank())
         self.from_checkpoint = False
-        """Until the loader is at the position of Lightning's checkpoint."""
+        """Lightning has loaded its own checkpoint, and the loader is not at its position yet."""
         self._trainer = trainer
         self._data = data
         self._added_steps = 0
@@ -38,6 +38,7 @@ class FitResize:
         self._read_at = 0
         """The step before that batch."""
         self._described: tuple[Any, ...] = ()
+        """The epoch and the accumulation for which the resizer was last given the batching."""
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
         """Lightning loads its own checkpoint, with which the ledger has this `record`."""
@@ -68,6 +69,7 @@ class FitResize:
             progress.resized_totals[id(trainer)] = self._planned_steps + shift
 
     def _add_steps(self, steps: int) -> None:
+        """Set `max_steps` to the script's own value plus `steps`."""
         self._trainer.fit_loop.epoch_loop.max_steps += steps - self._added_steps
         self._added_steps = steps
 
@@ -90,7 +92,7 @@ class FitResize:
         return type(loader.sampler) in (DistributedSampler, SequentialSampler)
 
     def begin(self) -> None:
-        """Call once the counters and the schedulers are restored."""
+        """Move the epoch's counters to the resized position. Call once the counters and the schedulers are restored."""
         self.plan()
         self.resizer.begin(self._data.loaders, self._planned_steps)
         saved = self.resizer.saved

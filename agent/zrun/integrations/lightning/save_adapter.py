@@ -17,9 +17,15 @@ class LightningSaves(StagedSaves):
     """
 
     def __init__(self, trainer: Any) -> None:
-        saving = (one for one in trainer.checkpoint_callbacks if hasattr(one, "save_top_k") and one.dirpath)
+        model_checkpoints = (
+            callback
+            for callback in trainer.checkpoint_callbacks
+            if hasattr(callback, "save_top_k") and callback.dirpath
+        )
         self._trainer = trainer
-        self._callback: Any = next((one for one in saving if one.save_top_k or one.save_last), None)
+        self._callback: Any = next(
+            (callback for callback in model_checkpoints if callback.save_top_k or callback.save_last), None
+        )
         self._weights_only = self._callback is not None and self._callback.save_weights_only
         self.enabled = self._callback is not None and not trainer.fast_dev_run and not _is_about_to_requeue(trainer)
 
@@ -49,7 +55,7 @@ class LightningSaves(StagedSaves):
 
 
 class SealedSaves(LightningSaves):
-    """For ZrunCallback, which always saves, and saves everything."""
+    """Writes the extra saves of ZrunCallback, which always hold the whole state and go to a local folder."""
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(trainer)
@@ -60,7 +66,10 @@ class SealedSaves(LightningSaves):
 
 
 def _is_about_to_requeue(trainer: Any) -> bool:
-    """Lightning's handler then writes a checkpoint itself, and Slurm's warning may leave no time for a further one."""
+    """Return whether the signal has come at which Lightning requeues its Slurm job.
+
+    Lightning's handler then writes a checkpoint itself, and Slurm's warning may leave no time for a further one.
+    """
     cluster: Any = getattr(trainer.strategy, "cluster_environment", None)
     if not getattr(cluster, "auto_requeue", False):
         return False
@@ -68,9 +77,13 @@ def _is_about_to_requeue(trainer: Any) -> bool:
 
 
 def _wait_for(plugin: Any) -> None:
-    """AsyncCheckpointIO has one thread, and keeps its error for the next save, which would then end the training."""
+    """Wait for a save in the background, and raise its error.
+
+    AsyncCheckpointIO has one thread, and keeps its error for the next save, which would then end the training.
+    """
     if (executor := getattr(plugin, "_executor", None)) is None:
         return
+    # A task that does nothing ends only after those before it.
     executor.submit(bool).result()
     if (error := getattr(plugin, "_error", None)) is not None:
         plugin._error = None  # noqa: SLF001 - it has no public name
