@@ -39,9 +39,12 @@ class BadLosses:
         """A step was bad, so the weights must not be saved."""
         self._rank = rank
         self._training = training_of(rank)
-        self._monitors: dict[bool, LossMonitor] = {}
-        """By whether all ranks train together. Each opens connections, so it is created once."""
+        self._joint_monitor: LossMonitor | None = None
+        """Serves the trainings of all ranks together. It opens connections, so it is created only once."""
+        self._local_monitor: LossMonitor | None = None
+        """Serves any other training, and judges only this rank's loss."""
         self._monitor: LossMonitor | None = None
+        """The monitor of the current training."""
         self._steps = bad_steps_of(rank)
 
     def begin(self, world_size: int) -> None:
@@ -55,11 +58,14 @@ class BadLosses:
             return
         from zrun.restart.losses import LossMonitor  # a job that is only watched has no zrun.restart
 
-        together = world_size == rank.world_size and dist.is_available() and dist.is_initialized()
-        if together not in self._monitors:
-            place = (dist.get_rank(), world_size) if together else (0, 1)
-            self._monitors[together] = LossMonitor(rank, *place, advice=_ADVICE)
-        self._monitor = self._monitors[together]
+        if world_size == rank.world_size and dist.is_available() and dist.is_initialized():
+            if self._joint_monitor is None:
+                self._joint_monitor = LossMonitor(rank, dist.get_rank(), world_size, advice=_ADVICE)
+            self._monitor = self._joint_monitor
+        else:
+            if self._local_monitor is None:
+                self._local_monitor = LossMonitor(rank, rank=0, world_size=1, advice=_ADVICE)
+            self._monitor = self._local_monitor
         self._monitor.start_over()
 
         obstacle = self._steps.obstacle

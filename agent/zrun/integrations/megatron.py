@@ -57,10 +57,9 @@ def install(patches: Patches, rank: RankContext) -> None:
     training = patches.module
     values = LoggedValues(patches, rank)
     running = list[_Loop]()
-    decide_signature, save_signature, log_signature = (
-        inspect.signature(getattr(training, name))
-        for name in ("checkpoint_and_decide_exit", "save_checkpoint_and_time", "training_log")
-    )
+    decide_signature = inspect.signature(training.checkpoint_and_decide_exit)
+    save_signature = inspect.signature(training.save_checkpoint_and_time)
+    log_signature = inspect.signature(training.training_log)
     # A forced save gets the arguments of the decision to save, so check now that they fit.
     save_signature.bind(**dict.fromkeys({*decide_signature.parameters, "iteration"}))
 

@@ -45,12 +45,10 @@ def install(patches: Patches, rank: RankContext) -> None:
         engine = trainer.engine
         with guard:
             loop, after_step = _follow(rank, trainer)
-            is_pipelined = (
-                engine.parallelism_context.pp_enabled
-            )  # only the last stage has the loss, and may be on rank 0
-            logs_loss = (
-                rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage if is_pipelined else rank.rank == 0
-            )
+            if engine.parallelism_context.pp_enabled:  # only the last stage has the loss, and may be on rank 0
+                logs_loss = rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage
+            else:
+                logs_loss = rank.rank == 0
             if logs_loss:
                 on_engine.observe("MetricsProcessor.log", log, guard, on=trainer.metrics_processor)
 

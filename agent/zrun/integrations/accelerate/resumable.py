@@ -177,7 +177,9 @@ class Resumable:
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
-        position = [self.epoch + 1, 0] if self._batch >= (length_of(loader) or math.inf) else [self.epoch, self._batch]
+
+        is_epoch_done = self._batch >= (length_of(loader) or math.inf)
+        position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batch]
         exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
         try:
             self._prune()
@@ -215,7 +217,8 @@ class Resumable:
 
         exact.take_seed(chosen, torch.initial_seed())
         exact.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
-        models, optimizers = accelerator._models, getattr(accelerator, "_optimizers", ())  # noqa: SLF001
+        models = accelerator._models  # noqa: SLF001
+        optimizers = getattr(accelerator, "_optimizers", ())
         exact.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
 
         if not exact.derived:
@@ -259,7 +262,9 @@ def _unsealed(_: Path) -> str | None:
 def _find_added(checkpoint: Path) -> list[str]:
     """Return the files in a checkpoint that its seal does not list."""
     sealed = seal_of(checkpoint)
-    own = {seal.seal_path(checkpoint), *(checkpoint / file.path for file in (sealed.files if sealed else ()))}
+    own = {seal.seal_path(checkpoint)}
+    if sealed:
+        own.update(checkpoint / file.path for file in sealed.files)
     files = (path for path in checkpoint.rglob("*") if path.is_symlink() or not path.is_dir())
     return sorted(str(path.relative_to(checkpoint)) for path in files if path not in own)
 

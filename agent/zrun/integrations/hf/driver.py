@@ -278,7 +278,8 @@ class ManagedLoop:
 
     def _step_counted(self, _step: int) -> None:
         """Notice a loop that trains without having called `on_train_begin`."""
-        self._early_steps += self._began_at is None
+        if self._began_at is None:
+            self._early_steps += 1
         if self._early_steps > _STEPS_OF_SET_UP:
             self.managed.step_aside(self._unlike("does not call the callbacks"))
 

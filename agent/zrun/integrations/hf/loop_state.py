@@ -76,7 +76,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
         values = {
             name: value for name, value in trainer_attributes.of("trainer", trainer).items() if name in unrestored_names
         }
-        fingerprints = {
+        fingerprints: dict[str, Any] = {
             name: survey.fingerprint(value)
             for name, value in values.items()
             if isinstance(value, CONTAINERS) and any(map(torch.is_tensor, digests.leaves(value)))
@@ -87,10 +87,9 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
             attributes = getattr(callback, "__dict__", {}).items()
             models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
         trained = set(map(id, trainer.model.parameters()))
-        return fingerprints | {
-            name: _sample(parameter for parameter in model.parameters() if id(parameter) not in trained)
-            for name, model in models.items()
-        }
+        for name, model in models.items():
+            fingerprints[name] = _sample(parameter for parameter in model.parameters() if id(parameter) not in trained)
+        return fingerprints
 
     initial = sample()
     return lambda: [name for name, digest in sample().items() if digest != initial.get(name)]
@@ -141,10 +140,11 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
         scheduler = None if model.lr_scheduler is not None else scheduler
     else:
         owned = {id(parameter) for module in (model, *models.values()) for parameter in module.parameters()}
-        if loose_parameters := [
-            parameter for group in optimizer.param_groups for parameter in group["params"] if id(parameter) not in owned
-        ]:
+        optimized = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        loose_parameters = [parameter for parameter in optimized if id(parameter) not in owned]
+        if loose_parameters:
             models["other-parameters"] = nn.ParameterList(loose_parameters)
+
     extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": attribute_state}
     return TrainingParts(model, optimizer, scheduler, scaler, extras, attribute_state)
 
@@ -171,7 +171,9 @@ class LoopState:
 
         transformers 4 keeps it in a local variable, which is seen only after a step.
         """
-        self._loss, restored, self._restored_loss = loss, self._restored_loss, None
+        restored = self._restored_loss
+        self._loss = loss
+        self._restored_loss = None
         if restored is not None:
             loss += restored.to(loss.device)
 
@@ -215,7 +217,8 @@ class LoopState:
         callbacks = by_class(trainer.callback_handler.callbacks)
         self._restored_loss = saved["loss"]
 
-        history = state["log_history"] = log_history.decode(saved.get("history", [])) + state["log_history"]
+        history = log_history.decode(saved.get("history", [])) + state["log_history"]
+        state["log_history"] = history
         if history and "train_runtime" in history[-1]:
             history.pop()  # the summary of a finished training, which is logged again
             if "history" not in saved:  # earlier releases saved a total that includes the running loss

@@ -247,7 +247,8 @@ def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
     if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
         return False
     saved = (state.get("stateful_callbacks") or {}).get(_EARLY_STOPPING, [])
+    stoppers = saved if isinstance(saved, list) else [saved]
     return any(
         stopper["attributes"]["early_stopping_patience_counter"] >= stopper["args"]["early_stopping_patience"] > 0
-        for stopper in (saved if isinstance(saved, list) else [saved])
+        for stopper in stoppers
     )

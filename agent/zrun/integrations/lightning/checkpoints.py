@@ -50,8 +50,10 @@ def _list_dir(folder: Path) -> list[Path]:
 def to_candidate(path: Path) -> Candidate:
     """Return a candidate with the step from its seal or its file name, or -1 if neither has one."""
     sealed = seal_of(path)
+    if sealed is not None:
+        return Candidate(path, sealed.step)
     match = _STEP.search(path.name)
-    return Candidate(path, sealed.step if sealed is not None else int(match[1]) if match else -1)
+    return Candidate(path, int(match[1]) if match else -1)
 
 
 def find_defect(path: Path) -> str | None:

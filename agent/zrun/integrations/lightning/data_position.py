@@ -107,9 +107,9 @@ class DataPosition:
 
         def fetch() -> Any:
             """The reader compares only the batch, because skipping does not advance the indices."""
-            batch = (fetched := original())[0]
+            fetched = original()
             indices[:] = fetched[1:]
-            return batch
+            return fetched[0]
 
         return self._reader.read(fetch), *indices
 
@@ -204,7 +204,10 @@ class DataPosition:
 
     def replay(self, *, seeded: bool) -> None:
         """Return to the saved position. Errors of the loaders are the script's. ZrunCallback has `seeded` the reads."""
-        saved, self._saved, fetcher = self._saved, {}, self._fetcher
+        saved = self._saved
+        fetcher = self._fetcher
+        self._saved = {}
+
         self._reader = self._new_reader()
         self._at_first_read = saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
@@ -222,7 +225,12 @@ class DataPosition:
                 self._return_to_batch(saved["reader"]["batches"])
         finally:
             self._replaying = False
-        fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
+
+        if saved["fetched"]:
+            fetcher.fetched, fetcher.done = saved["fetched"]
+        else:  # the position has moved; the fetcher also counts the batches that it has read ahead
+            fetcher.fetched = self._reader.batches + len(fetcher.batches)
+            fetcher.done = False
 
     def _return_to_batch(self, batches: int) -> None:
         self._reader.seek()

@@ -69,17 +69,25 @@ class HookState:
     def restore(self, *, final: bool, finished: bool = False) -> None:
         """See `AttributeState.apply`. Once training is `finished`, what the next hooks would create is no loss."""
         records = self.attribute_state.restored
-        # States that were saved before AttributeState took these two over.
-        for name, state in self._saved.pop("exported", {}).items():
-            records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
-        for name, old in self._saved.pop("changed", {}).items():
-            values = {
-                key: {"tensors": tensors, "on_cpu": key in old["on_host"]} for key, tensors in old["values"].items()
-            }
-            for key, record in (values | {key: {"omitted": ""} for key in old["created"]}).items():
-                records.setdefault(f"{name}.{key}", record)
+        self._convert_old_format()
+
         for name, saver in self._savers().items():
-            if "state" in (record := records.get(f"{name}.{SELF}", {})):
+            record = records.get(f"{name}.{SELF}", {})
+            if "state" in record:
                 record["state"] = moved_folder.carry_over(self._trainer, saver, record["state"])
                 vars(saver).update(self._saved["counters"].get(name, {}))
         self.attribute_state.apply(final=final, quiet=finished)
+
+    def _convert_old_format(self) -> None:
+        """Hand AttributeState the two entries that this class had saved itself in earlier releases."""
+        records = self.attribute_state.restored
+        for name, state in self._saved.pop("exported", {}).items():
+            records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
+
+        for name, changes in self._saved.pop("changed", {}).items():
+            values = {
+                key: {"tensors": tensors, "on_cpu": key in changes["on_host"]}
+                for key, tensors in changes["values"].items()
+            }
+            for key, record in (values | {key: {"omitted": ""} for key in changes["created"]}).items():
+                records.setdefault(f"{name}.{key}", record)

@@ -42,7 +42,9 @@ class LoopState:
     def _trackers(self) -> Iterator[tuple[str, Any]]:
         """Yield the objects in which those loops count their progress, each with its path."""
         for path, loop in self._loops():
-            yield from ((f"{path}.{name}", member) for name, member in vars(loop).items() if name.endswith("progress"))
+            for name, member in vars(loop).items():
+                if name.endswith("progress"):
+                    yield f"{path}.{name}", member
 
     def _metrics(self) -> Iterator[tuple[str, Any]]:
         """The module's torchmetrics, whose state_dict() is empty by default."""
