@@ -106,7 +106,9 @@ class BadSamples:
             self._report(batches, record, evidence, error)
 
         # Remember a training sample that could be read, as the spare for a batch that has no other.
-        if error is None and evidence is not None and not (evidence.reads > 1 and evidence.source in self._spares):
+        if error is not None or evidence is None:
+            return
+        if evidence.reads <= 1 or evidence.source not in self._spares:
             numbers = samples.as_numbers(record.indices)
             if numbers and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
                 self._spares[evidence.source] = numbers[0]

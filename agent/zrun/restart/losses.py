@@ -23,7 +23,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _LOOK_BACK: Final = 100
-_ENOUGH: Final = 20
+_MIN_LOSSES: Final = 20
 """The number of losses required before spikes are detected."""
 _NAN_WEIGHTS: Final = "finite, but the update has made weights nan"
 
@@ -51,11 +51,11 @@ class LossMonitor:
         self._consensus = Consensus(rank, world_size, lasting=True)  # it must outlive a failure of zrun's saving
         self._advice = advice or "call run.report(loss=…) in each step"
         self._factor = context.settings.bad_loss_factor
-        self._before: deque[float] = deque(maxlen=_LOOK_BACK)
+        self._recent_losses: deque[float] = deque(maxlen=_LOOK_BACK)
         """The losses of the latest healthy steps."""
-        self._now: float | None = None
+        self._loss: float | None = None
         """The loss of the current step, if one was reported."""
-        self._missed = False
+        self._has_warned = False
 
         self._guard = Guard("the check for NaN weights", context.warn)
         self._began_healthy: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
@@ -69,31 +69,31 @@ class LossMonitor:
     def record(self, metrics: Mapping[str, Any]) -> None:
         """Take the step's loss from a report."""
         if LOSS in metrics:
-            self._now = float(metrics[LOSS])
+            self._loss = float(metrics[LOSS])
 
     def add(self, loss: float) -> None:
         """Add the loss of one micro-batch to the step's."""
-        self._now = loss if self._now is None else self._now + loss
+        self._loss = loss if self._loss is None else self._loss + loss
 
     def start_over(self) -> None:
         """Forget the losses so far, because another training begins."""
-        self._before.clear()
-        self._now = None
+        self._recent_losses.clear()
+        self._loss = None
 
     def check(self, step: int) -> None:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if it was bad on any."""
         problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
-        any_has_loss, any_has_problem = self._consensus.largest([self._now is not None, problem is not None])
+        any_has_loss, any_has_problem = self._consensus.largest([self._loss is not None, problem is not None])
         if any_has_problem:
             bad = _find_origins(self._consensus.problems(problem))
             raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {self._name_ranks(bad)}")
 
-        if not self._missed and not any_has_loss and self._consensus.rank == 0:
-            self._missed = True
+        if not self._has_warned and not any_has_loss and self._consensus.rank == 0:
+            self._has_warned = True
             self._context.warn(f"data.on_bad_loss is set, but no loss was reported; {self._advice}")
-        if self._now is not None:
-            self._before.append(self._now)
-        self._now = None
+        if self._loss is not None:
+            self._recent_losses.append(self._loss)
+        self._loss = None
 
     def _name_ranks(self, bad: Mapping[int, str]) -> str:
         if self._consensus.world_size == 1:
@@ -114,16 +114,16 @@ class LossMonitor:
         return _NAN_WEIGHTS if _has_nan(weights) else None
 
     def _judge_loss(self) -> str | None:
-        if self._now is None:
+        if self._loss is None:
             return None
-        if not math.isfinite(self._now):
-            return str(self._now)
-        if self._factor is None or len(self._before) < _ENOUGH:
+        if not math.isfinite(self._loss):
+            return str(self._loss)
+        if self._factor is None or len(self._recent_losses) < _MIN_LOSSES:
             return None
-        usual_loss = median(map(abs, self._before))
-        if abs(self._now) <= self._factor * usual_loss:
+        usual_loss = median(map(abs, self._recent_losses))
+        if abs(self._loss) <= self._factor * usual_loss:
             return None
-        return f"{self._now:.6g}, more than {self._factor:g} times the usual {usual_loss:.6g}"
+        return f"{self._loss:.6g}, more than {self._factor:g} times the usual {usual_loss:.6g}"
 
 
 def _find_origins(problems: Mapping[int, str]) -> Mapping[int, str]:

@@ -107,9 +107,12 @@ class Sources:
         if file in self._marked or not (file in self._digests or self._may_be_settings(file)):
             return
         with suppress(OSError):
-            if file in self._digests or ((self._marks_new_files or Path(file).exists()) and self._written.admit(file)):
-                self._marked.add(file)
-                self._storage.post(partial(_write, self._run.result_mark(file), file))
+            if file not in self._digests:
+                may_be_marked = self._marks_new_files or Path(file).exists()
+                if not may_be_marked or not self._written.admit(file):
+                    return
+            self._marked.add(file)
+            self._storage.post(partial(_write, self._run.result_mark(file), file))
 
     def writes_to(self, folder: Path) -> None:
         if self._digests.get(str(folder)) != sources.OUTPUT:

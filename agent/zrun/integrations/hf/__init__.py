@@ -1,4 +1,7 @@
-"""The integration of transformers' Trainer. Importing it imports neither transformers nor any layer of zrun."""
+"""The integration of transformers' Trainer. Importing it imports neither transformers nor any layer of zrun.
+
+Start with hooks.py, which lists the features and the module behind each.
+"""
 
 from typing import TYPE_CHECKING, Any
 

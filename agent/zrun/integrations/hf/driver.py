@@ -161,9 +161,8 @@ class ManagedLoop:
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Note which attributes are set while Trainer loads a part of its own checkpoint."""
         arguments = [*args, *kwargs.values()]
-        if not self.managed.active or (
-            arguments and arguments[0] is None
-        ):  # transformers 4 also calls them without one
+        lacks_checkpoint = bool(arguments) and arguments[0] is None  # transformers 4 also calls them without one
+        if not self.managed.active or lacks_checkpoint:
             return original(*args, **kwargs)
         with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)

@@ -1,4 +1,10 @@
-"""The integration of Lightning, as the package `lightning` or `pytorch_lightning`. Importing it imports neither."""
+"""The integration of Lightning, as the package `lightning` or `pytorch_lightning`. Importing it imports neither.
+
+progress.py   reports the steps and phases
+fit_call.py   chooses what a call of `fit` resumes from, and records Lightning's checkpoints
+driver.py     saves and restores zrun's own state, with loop_state.py, data_position.py and hook_state.py
+callback.py   ZrunCallback, which a script may add itself
+"""
 
 import importlib
 import sys

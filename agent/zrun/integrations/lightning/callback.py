@@ -86,11 +86,10 @@ class Fit:
             named_path = Path(argument).absolute()
             folders = checkpoints.checkpoint_dirs(self.trainer)
             is_in_checkpoint_folder = named_path.resolve().parent in {folder.resolve() for folder in folders}
-            candidates = (
-                checkpoints.list_checkpoints(folders)
-                if is_in_checkpoint_folder
-                else [checkpoints.to_candidate(named_path)]
-            )
+            if is_in_checkpoint_folder:
+                candidates = checkpoints.list_checkpoints(folders)
+            else:
+                candidates = [checkpoints.to_candidate(named_path)]
             requested = CheckpointList(candidates, named_path, "choose another one with fit(ckpt_path=PATH)")
         return self.exact.choose(
             job_checkpoints, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero

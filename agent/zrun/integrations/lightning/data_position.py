@@ -187,11 +187,9 @@ class DataPosition:
 
         current = loop.epoch_loop.batch_progress.current
         saved_length = saved["batching"][1]
-        batches_done = (
-            current.ready * loop.max_batches // saved_length
-            if max(saved_length, loop.max_batches) < float("inf")
-            else 0
-        )
+        batches_done = 0
+        if max(saved_length, loop.max_batches) < float("inf"):  # an epoch without a length begins again
+            batches_done = current.ready * loop.max_batches // saved_length
         batches_done -= batches_done % trainer.accumulate_grad_batches
         vars(current).update(dict.fromkeys(vars(current), batches_done))
         saved |= {"moved": batches_done, "own": None, "fetched": None}

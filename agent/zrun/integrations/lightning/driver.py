@@ -150,7 +150,7 @@ class ManagedLoop:
 
         self._saved: Saved | None = None
         """The position to resume at, until the loop is back at that safe point."""
-        self._staged = False
+        self._is_real_training = False
         """Lightning has begun the real training, as opposed to a tuner's trials."""
         self._started = False
         self._framework_saved = -1
@@ -200,7 +200,7 @@ class ManagedLoop:
 
     def run(self, original: Callable[[], Any]) -> Any:
         """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
-        self._staged = True
+        self._is_real_training = True
         if self._resize.from_checkpoint and 0 < self.trainer.max_steps <= self.trainer.global_step:
             self.trainer.fit_loop.setup_data()
             with self.managed.guard:
@@ -210,7 +210,7 @@ class ManagedLoop:
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
         trainer = self.trainer
-        if not (self._staged and self.is_needed):
+        if not (self._is_real_training and self.is_needed):
             return
 
         if self._saved is not None and self.before_restore is not None:

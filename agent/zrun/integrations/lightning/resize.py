@@ -118,9 +118,10 @@ class FitResize:
         self.from_checkpoint = False
 
         position = self.resizer.position
-        if has_callback and not (self.resizer.is_resized or position.offset):
+        has_moved = self.resizer.is_resized or position.offset
+        if has_callback and not has_moved:
             return
-        if position.batches and not (self.resizer.is_resized or position.offset or position.shift):
+        if position.batches and not (has_moved or position.shift):
             return  # the script's dataset may find its place by itself
 
         batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready

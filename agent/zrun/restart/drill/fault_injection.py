@@ -62,8 +62,10 @@ class FaultInjector:
             if fault.kind not in (_POISON, _DISK_FULL) and not drill.has_fired(fault.number)
         ]
         self._poisons = [fault for fault in own_faults if fault.kind == _POISON]
-        self._full = [fault for fault in own_faults if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
-        self._lasting = [
+        self._disk_faults = [
+            fault for fault in own_faults if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)
+        ]
+        self._lasting_outages = [
             fault
             for fault in own_faults
             if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
@@ -71,7 +73,7 @@ class FaultInjector:
         """An outage also ends the next attempt. Any other error that did so would count as a bug or as bad data."""
 
         self._begun_at = time.monotonic()
-        self._begun = 0
+        self._begun_step = 0
         self._step_s = 0.0
         self._slow_until = 0
         self._slow_s = 0.0
@@ -80,17 +82,17 @@ class FaultInjector:
     def before_update(self, offset: int) -> None:
         """Inject a fault that is due. With several optimizers, only the first call of a step counts."""
         step = self._step() + offset
-        if step == self._begun:
+        if step == self._begun_step:
             return
 
         now = time.monotonic()
         self._step_s = now - self._begun_at
         self._begun_at = now
-        self._begun = step
+        self._begun_step = step
 
         if step <= self._slow_until:
             time.sleep(self._slow_s)
-        for fault in self._lasting:
+        for fault in self._lasting_outages:
             if step >= fault.step:
                 self._inject(fault, step)
         for fault in self._waiting:
@@ -108,8 +110,8 @@ class FaultInjector:
 
     def saving(self, point: str) -> None:
         """Fail the first save requested at or after the scheduled step, in the middle of a file."""
-        if point == "copy" and self._full and self._completed() >= self._full[0].step:
-            self._save_fails = self._full.pop(0)
+        if point == "copy" and self._disk_faults and self._completed() >= self._disk_faults[0].step:
+            self._save_fails = self._disk_faults.pop(0)
         elif point == "write" and self._save_fails is not None:
             fault = self._save_fails
             self._save_fails = None

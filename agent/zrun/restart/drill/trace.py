@@ -110,7 +110,8 @@ class Trace:
 
         models = self._weights_guard.wrap(self._take_weights)(step) or {}
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
-        if step == 1 and self._rank.attempt > 1 and not session and not self._completed:
+        counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed
+        if counts_from_start_again and not session:
             self.offset = self._find_in_baseline(weights) - 1
         self._completed = step + self.offset
 

@@ -63,7 +63,7 @@ class Checksums:
     """
 
     def __init__(self, packs: Sequence[Pack]) -> None:
-        self._found = [""] * len(packs)
+        self._checksums = [""] * len(packs)
         self._on_device: list[tuple[torch.Tensor, dict[int, int]]] = []
         """Consecutive summaries, with the size of each by the index of its pack."""
         with torch.autocast("cpu", enabled=False):  # it would convert what is concatenated
@@ -80,7 +80,7 @@ class Checksums:
         for index, pack in packs.items():
             summary = _summary(pack[0] if len(pack) == 1 else _flatten_dense_tensors(pack))  # type: ignore[no-untyped-call]
             if summary.is_cpu:
-                self._found[index] = _hash(summary)
+                self._checksums[index] = _hash(summary)
             else:
                 by_device.setdefault(summary.device, {})[index] = summary
         for summaries in by_device.values():
@@ -95,8 +95,8 @@ class Checksums:
         while self._on_device:
             joined, sizes = self._on_device.pop()
             for index, summary in zip(sizes, torch.split(joined.cpu(), [*sizes.values()]), strict=True):
-                self._found[index] = _hash(summary)
-        return self._found
+                self._checksums[index] = _hash(summary)
+        return self._checksums
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[str]:

@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-_FURTHEST: Final = 10_000
+_MAX_WAIT_STEPS: Final = 10_000
 """The most steps between two checks."""
-_FURTHEST_S: Final = 120.0
+_MAX_WAIT_S: Final = 120.0
 """The ranks check at least this often, because a deadline can move closer."""
 
 
@@ -58,15 +58,15 @@ class Countdown:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._left_s = left_s
-        self._from_first = broadcast_from_rank_zero
+        self._broadcast = broadcast_from_rank_zero
         self._clock = clock
         self._last: tuple[int, float] | None = None
         """The step and the time of the last check."""
-        self._meet_at = 0
+        self._next_check_step = 0
 
     def due(self, step: int) -> bool:
         """Return whether to save. Call once at the end of each step, on every rank."""
-        if step < self._meet_at:
+        if step < self._next_check_step:
             return False
         now = self._clock()
         left_s = self._left_s()
@@ -78,10 +78,10 @@ class Countdown:
         self._last = (step, now)
 
         # Check again after half the remaining time, so that a slowdown is noticed early enough.
-        wait_s = min(left_s / 2, _FURTHEST_S)
-        steps_ahead = 1 if not step_s else max(1, min(_FURTHEST, int(wait_s / step_s)))
-        is_due, steps_ahead = self._from_first([left_s <= 0, steps_ahead])
-        self._meet_at = step + steps_ahead
+        wait_s = min(left_s / 2, _MAX_WAIT_S)
+        steps_ahead = 1 if not step_s else max(1, min(_MAX_WAIT_STEPS, int(wait_s / step_s)))
+        is_due, steps_ahead = self._broadcast([left_s <= 0, steps_ahead])
+        self._next_check_step = step + steps_ahead
         return bool(is_due)
 
 

@@ -71,14 +71,10 @@ class Appends:
     def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event."""
         began = time.monotonic()
-        rank = self._rank
-        if (
-            at_boundary
-            or began < self._poll_at
-            or training_of(rank).uses_session
-            or training_of(rank).step
-            or len(self._known) > _MAX_REPORTED
-        ):
+        if at_boundary or began < self._poll_at:
+            return
+        training = training_of(self._rank)
+        if training.uses_session or training.step or len(self._known) > _MAX_REPORTED:
             return
 
         with suppress(OSError):  # no descriptor is left for the listing

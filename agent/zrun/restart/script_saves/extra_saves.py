@@ -185,7 +185,10 @@ class ExtraSaves:
         newest_entries = {entry["path"]: entry for entry in self._entries}
         for name, entry in newest_entries.items():
             is_spare = entry["series"] == series and not deletion.find_reason_to_keep(_state_of(entry), Successor(step))
-            if is_spare and name not in self._spared and not Path(newer).is_relative_to(name) and _is_unchanged(entry):
+            if not is_spare or name in self._spared:
+                continue
+            contains_newer = Path(newer).is_relative_to(name)
+            if not contains_newer and _is_unchanged(entry):
                 superseded_names.append(name)
         return superseded_names
 

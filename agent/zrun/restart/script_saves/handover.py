@@ -230,7 +230,6 @@ class Handover:
         """Record that this value has failed, and return the error that ends the attempt.
 
         After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
-
         Otherwise it fails, and keeps its checkpoint.
         """
         can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)

@@ -74,14 +74,14 @@ def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
 
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
-    """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
+    """Return the newest complete save among those that hold the most of the training.
+
+    A copy of the best model is taken only if there is no other save.
+    """
     saves = [narrow(_without_extras(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
 
-    # Weights count for more than anything else that a save may hold.
-    fullest_contents = max(
-        filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None
-    )
+    fullest_contents = max(filter(None, map(_contents, usable)), key=_fullness, default=None)
     usable = [save for save in usable if fullest_contents is None or _contents(save) in (None, fullest_contents)]
     usable = [save for save in usable if not OCCASIONAL.search(save.state_files[0].name)] or usable
 
@@ -98,8 +98,13 @@ def holds_less(save: Save, other: Save) -> bool:
     contents = _contents(save)
     other_contents = _contents(other)
     if contents is not None and other_contents is not None and contents != other_contents:
-        return (contents & Holds.WEIGHTS, contents) < (other_contents & Holds.WEIGHTS, other_contents)
+        return _fullness(contents) < _fullness(other_contents)
     return bool(OCCASIONAL.search(save.state_files[0].name)) and not OCCASIONAL.search(other.state_files[0].name)
+
+
+def _fullness(contents: Holds) -> tuple[Holds, Holds]:
+    """Return a key for ranking saves. Weights count for more than anything else that a save may hold."""
+    return contents & Holds.WEIGHTS, contents
 
 
 def is_export(save: Save) -> bool:
@@ -131,9 +136,10 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
         path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files
     )
     has_own_folder = bool(tags) or (is_save_folder and not has_other_saves)
-    passes_folder = has_own_folder and (
-        file is None or (len(list(folder.iterdir())) > 1 and not file_types.is_named_checkpoint(file))
-    )
+    passes_folder = has_own_folder
+    if has_own_folder and file is not None:
+        has_further_files = len(list(folder.iterdir())) > 1
+        passes_folder = has_further_files and not file_types.is_named_checkpoint(file)
 
     main_file = file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
     return Checkpoint(
@@ -152,12 +158,10 @@ def _main_file(save: Save) -> Path | None:
     files = save.state_files
     holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
     everything = reduce(or_, (holds.get(path, 0) for path in files))
-    complete_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
-    if not complete_files or len(set(map(pattern, complete_files))) < len(complete_files):
+    full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    if not full_files or len(set(map(pattern, full_files))) < len(full_files):
         return None
-    return max(
-        complete_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name)))
-    )
+    return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
 
 
 def _number(names: list[str], step: int) -> int | None:

@@ -194,7 +194,9 @@ class Tracker:
         """
         path = event.path
         writes = event.flags & (os.O_TRUNC | os.O_APPEND)
-        if not writes and (path in self._logged or (path in self.earlier and not self.earlier[path].kind)):
+        earlier_file = self.earlier.get(path)
+        is_earlier_log = earlier_file is not None and not earlier_file.kind
+        if not writes and (path in self._logged or is_earlier_log):
             self._logged.discard(path)
             self.earlier.pop(path, None)
             self.ledger.append("removed", path=str(path))
@@ -243,8 +245,11 @@ class Tracker:
     def _keep_for_restore(self, path: Path, root: Path) -> bool:
         """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
         file = self.earlier.get(path) or self._removed.find_neighbour(path)
-        if file is None or not file.kind or path in self._written or self._removed.has(path) or not path.is_file():
+        if file is None or not file.kind:
             return False
+        if path in self._written or self._removed.has(path) or not path.is_file():
+            return False
+
         if self.earlier.pop(path, None) is not None:
             self.ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
         place = self._keep(path, file, root, "is being removed by the script's set-up", in_place=False)
@@ -260,18 +265,24 @@ class Tracker:
             kind = Kind.AUXILIARY
 
         has_trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
-        if kind and (has_trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))):
-            in_flight = self._find_async_save(path)
-            self._written[path] = save = in_flight.id if in_flight else self._current_save()
-            new = not path.exists()
-            self._append_part("written", path, kind=kind, setup=not has_trained, save=save, new=new, holds=holds)
-            if in_flight is not None:
-                in_flight.has_files = True
-            elif save is not None and self.resumption.stepped and kind is Kind.STATE:
-                self._state_folder = path.parent
-                self._record_weights(save)
-            if self._state_folder is not None:
-                self.open_save.file_opened()
+        # Before the training, a script also writes caches and converted data, which are no saves.
+        may_be_save = has_trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))
+        if not kind or not may_be_save:
+            return
+
+        in_flight = self._find_async_save(path)
+        save = in_flight.id if in_flight else self._current_save()
+        self._written[path] = save
+        is_new = not path.exists()
+        self._append_part("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
+
+        if in_flight is not None:
+            in_flight.has_files = True
+        elif save is not None and self.resumption.stepped and kind is Kind.STATE:
+            self._state_folder = path.parent
+            self._record_weights(save)
+        if self._state_folder is not None:
+            self.open_save.file_opened()
 
     def _record_weights(self, save: SaveId) -> None:
         self._verifier.saving(save, self._saves_with_files())

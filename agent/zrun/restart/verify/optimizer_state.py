@@ -22,19 +22,16 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
     The rates of a wrapped optimizer are left out, because its wrapper may pass them on only during the step.
     """
     optimizers = list(optimizers)
-    # Not an even stride over the state as it is, which could meet only the step counts.
+    # The digest takes every nth tensor. In the state's own order, those could all be step counts.
     tensors = sorted(_state_tensors(optimizers), key=lambda tensor: tensor.ndim)
     tensors += [master for optimizer in optimizers for master in live_objects.master_weights(optimizer)]
 
-    # A name ends in an index if its optimizer is an outermost one, or is in the list or dict of a wrapper.
-    groups = [
-        getattr(optimizer, "param_groups", ())
-        for name, optimizer in _with_nested(optimizers).items()
-        if name[-1].isdigit()
-    ]
-    rates = [
-        [float(group.get("lr") or 0) for group in optimizer_groups] for optimizer_groups in groups if optimizer_groups
-    ]
+    rates = []
+    for name, optimizer in _with_nested(optimizers).items():
+        # A name ends in an index if its optimizer is an outermost one, or is in the list or dict of a wrapper.
+        groups = getattr(optimizer, "param_groups", ()) if name[-1].isdigit() else ()
+        if groups:
+            rates.append([float(group.get("lr") or 0) for group in groups])
     return Sample(state=digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit), rates=rates)
 
 
@@ -47,9 +44,8 @@ def _with_nested(optimizers: list[Any]) -> dict[str, Any]:
 
 
 def _state_tensors(optimizers: list[Any]) -> list[Any]:
-    holders = [
-        getattr(optimizer, "optim", optimizer) for optimizer in _with_nested(optimizers).values()
-    ]  # ZeroRedundancyOptimizer
+    # ZeroRedundancyOptimizer keeps its state in `optim`.
+    holders = [getattr(optimizer, "optim", optimizer) for optimizer in _with_nested(optimizers).values()]
     states = [state for holder in holders for state in getattr(holder, "state", {}).values()]
     values = [value for state in states if isinstance(state, dict) for value in state.values()]
     return [value for value in values if hasattr(value, "ndim")]

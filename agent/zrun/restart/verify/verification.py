@@ -293,13 +293,13 @@ class Verifier:
         if optimizer is not None:
             self._round_began = optimizers.get(optimizer, self._round_began)
             optimizers[optimizer] = self._steps.calls
-        if not self.guard.disabled and (self._restored or self._open or self._resume or self._looks_for_resume):
+
+        follows_save_or_load = self._restored or self._open or self._resume or self._looks_for_resume
+        if follows_save_or_load and not self.guard.disabled:
             self._continue_from_state(optimizer, is_new_stage=is_new_stage)
-        if (
-            optimizer is not None
-            and (self._to_record or self._is_recording or self.repeats or self.rates)
-            and not self.guard.disabled
-        ):
+
+        follows_steps = self._to_record or self._is_recording or self.repeats or self.rates
+        if optimizer is not None and follows_steps and not self.guard.disabled:
             with self.guard:
                 self._follow_step(optimizer)
 

@@ -198,7 +198,8 @@ class EarlierOutput:
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
-        if failure.would_start_over and (failure.named or failure.says_exists or failure.is_exit):
+        may_refuse_folder = failure.named or failure.says_exists or failure.is_exit
+        if failure.would_start_over and may_refuse_folder:
             self._rank.warn(
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
                 f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
@@ -207,9 +208,10 @@ class EarlierOutput:
         if retries.is_free(self._state, next_state):
             outcome = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
             subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
-            plan = (
-                f"renaming the output in {_names(next_state.folders)}" if next_state.folders else "undoing the rename"
-            )
+            if next_state.folders:
+                plan = f"renaming the output in {_names(next_state.folders)}"
+            else:
+                plan = "undoing the rename"
             self._refusal = ZrunError(f"{plan}: {subject} {outcome}")
             self._refusal.code = ErrorCode.SET_UP_RETRIED
         return self._refusal

@@ -22,7 +22,6 @@ class OwnFolders:
     """Tells from the ledger which folders zrun may rename without disturbing anyone else.
 
     A job may have created `outputs` on the way to `outputs/a`, and another job may write to `outputs/b` by now.
-
     So a folder is the job's own only while the ledger knows every checkpoint in it. Unless the script's error names the
     folder, the ledger must know every folder in it too. All methods may raise OSError.
     """
