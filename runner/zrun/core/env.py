@@ -251,17 +251,18 @@ def select(names: Iterable[str]) -> dict[str, str]:
 @contextmanager
 def record_reads(names: set[str]) -> Iterator[None]:
     """Add the variables that Python code looks up during the block to `names`."""
-    plain: Any = type(os.environ)
+    environ_class: Any = type(os.environ)
 
     def look_up(environment: Any, name: str) -> Any:
         names.add(name)
-        return plain.__getitem__(environment, name)
+        return environ_class.__getitem__(environment, name)
 
-    os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": look_up})
+    # Changing the class, and not the object, also reaches code that has done `from os import environ`.
+    os.environ.__class__ = type(environ_class.__name__, (environ_class,), {"__getitem__": look_up})
     try:
         yield
     finally:
-        os.environ.__class__ = plain
+        os.environ.__class__ = environ_class
 
 
 def is_reserved(name: str) -> bool:

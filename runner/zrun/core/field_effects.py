@@ -14,7 +14,7 @@ class Script(Flag):
 
     SESSION = auto()
     TRAINER = auto()
-    """transformers' or Lightning's."""
+    """The Trainer of transformers or of Lightning."""
     PROGRAM = auto()
     """It saves when zrun asks: torchtitan, Megatron-LM, or a loop with a save adapter."""
     PLAIN = auto()
@@ -39,6 +39,8 @@ NAMES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Effect:
+    """The kinds of script `on` which a field has an effect."""
+
     on: Script
     reported_by: Script = Script(0)  # noqa: RUF009 - it is immutable
     """The kinds that report by themselves that it has no effect."""
@@ -92,7 +94,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "watchdog.eval": _WITH_STEPS,
     "watchdog.replace_straggler": _WITH_STEPS,
 }
-"""By field. An entry with further words stands for some values of its field, and takes the field's place for them."""
+"""The effect of each field. A key such as RESUME_PATH overrides the field's own entry for some of its values."""
 
 
 def name_kinds(kinds: Script) -> str:

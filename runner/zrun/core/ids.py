@@ -1,4 +1,7 @@
-"""Job names and ids."""
+"""Job names and ids.
+
+A name is the user's, and may be in any alphabet. An id is the name in the form of a DNS label, plus a random suffix.
+"""
 
 import os
 import re
@@ -18,19 +21,24 @@ STORE_PROCESS_NAME: Final = "zrun-store"
 
 
 def is_job_name(text: str) -> bool:
-    plain = "".join(one if one.isascii() else _stand_in(one) for one in text)
+    plain = "".join(character if character.isascii() else _stand_in(character) for character in text)
     return bool(NAME.fullmatch(plain)) and len(text.encode()) <= _LONGEST_NAME_BYTES
 
 
 def _stand_in(character: str) -> str:
-    """Combining marks, such as Devanagari's vowel signs, may stand anywhere but first."""
+    """Return the ASCII character that stands for a Unicode letter (L), number (N) or mark (M) in a match of NAME.
+
+    Combining marks, such as Devanagari's vowel signs, may stand anywhere but first, just like `_`.
+    """
     return {"L": "a", "N": "0", "M": "_"}.get(unicodedata.category(character)[0], " ")
 
 
 def dns_label(name: str) -> str:
     """`GPT2_small` -> `gpt2-small`. A DNS label stays as it is, and a name that is not ASCII gets a digest."""
     digest = "" if name.isascii() else f"-{zlib.crc32(name.encode('utf-8', 'surrogatepass')):08x}"
-    letters = "".join(one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
+    letters = "".join(
+        character for character in unicodedata.normalize("NFKD", name) if not unicodedata.combining(character)
+    )
     label = re.sub(r"[^-a-z0-9]+", "-", letters.lower()).strip("-")[: 63 - len(digest)].rstrip("-")
     return (label or "job") + digest
 

@@ -52,18 +52,21 @@ def active_python(path: str | None = None, workdir: str = ".") -> str:
     """
     for folder in os.get_exec_path(None if path is None else {"PATH": path}):
         for name in ("python", "python3"):
-            if found := shutil.which(name, path=folder or "."):
-                return _behind_shim(Path(found).absolute(), workdir)
+            if python := shutil.which(name, path=folder or "."):
+                return _behind_shim(Path(python).absolute(), workdir)
     return "python3"
 
 
 def _behind_shim(python: Path, workdir: str) -> str:
-    """The shim of pyenv or asdf chooses again at each start, by variables that a later shell may lack."""
+    """Return the interpreter that a shim of pyenv or asdf runs, or `python` itself if it is no such shim.
+
+    The shim chooses again at each start, by variables that a later shell may lack.
+    """
     if python.parent.name == "shims":
         with suppress(OSError, subprocess.SubprocessError):
             command = [str(python), "-c", "import sys; print(sys.executable)"]
-            done = subprocess.run(
+            process = subprocess.run(
                 command, cwd=workdir, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SHIM_WITHIN_S, check=True
             )
-            return os.fsdecode(done.stdout.strip().rpartition(b"\n")[2]) or str(python)
+            return os.fsdecode(process.stdout.strip().rpartition(b"\n")[2]) or str(python)
     return str(python)

@@ -1,6 +1,8 @@
 """Words the advice on resuming a job that was started with a torchrun-style command.
 
-`zrun resume` would start only one of its nodes, and outside the scheduler that ran the command.
+zrun's hints usually suggest `zrun resume`. For such a job, that would start only one of its nodes, and outside the
+scheduler that ran the command. So `for_torchrun_form` rewrites a hint to say "run the same command", and `spell_out`
+can then add that command in full.
 """
 
 import re
@@ -13,10 +15,12 @@ TYPED: Final = "typed"
 _LONGEST_COMMAND: Final = 200
 """A longer command is not repeated unless it needs a change."""
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
+"""Matches `zrun resume` in a hint, and captures its options."""
 _SAME: Final = re.compile(
     r"run the same command(?! on every node)"
     r"(?:, with (?P<added>--resume=.*?) right after `zrun`| to resume(?:, without --fresh)?)?"
 )
+"""Matches what `repeat_command` returns for one node. `added` has the options that the user must add."""
 
 
 def same_command(nodes: int) -> str:
@@ -24,25 +28,25 @@ def same_command(nodes: int) -> str:
 
 
 def repeat_command(job: str | None, nodes: int, options: str = "") -> str:
-    """Pass no `job` for a run that was preempted or interrupted, which the same command resumes by itself."""
-    how = f" to resume{options}" if job is None else f", with --resume={job}{options} right after `zrun`"
-    return same_command(nodes) + how
+    """Advise running the command again. Pass no `job` if it resumes by itself, as after a preemption or Ctrl-C."""
+    suffix = f" to resume{options}" if job is None else f", with --resume={job}{options} right after `zrun`"
+    return same_command(nodes) + suffix
 
 
 def for_torchrun_form(hint: str, job: str, nodes: int) -> str:
     """Replace the commands that `hint` suggests for a job file."""
     hint = hint.replace("zrun launch --fresh", "--fresh")
-    return re.sub(_RESUME.format(job=re.escape(job)), lambda found: repeat_command(job, nodes, found[1]), hint)
+    return re.sub(_RESUME.format(job=re.escape(job)), lambda match: repeat_command(job, nodes, match[1]), hint)
 
 
 def spell_out(hint: str, typed: str) -> str:
     """Add the whole command to a hint that asks for the same one. `typed` is that command without --resume."""
-    found = _SAME.search(hint)
-    if found is None or (len(typed) > _LONGEST_COMMAND and not found["added"]):
+    match = _SAME.search(hint)
+    if match is None or (len(typed) > _LONGEST_COMMAND and not match["added"]):
         return hint
-    if not found["added"]:
-        advice = f"{found[0]}: `{typed}`"
+    if not match["added"]:
+        advice = f"{match[0]}: `{typed}`"
     else:
         start = "zrun run" if typed.startswith("zrun run ") else "zrun"
-        advice = f"run the same command with --resume: `{start} {found['added']}{typed.removeprefix(start)}`"
-    return hint[: found.start()] + advice + hint[found.end() :]
+        advice = f"run the same command with --resume: `{start} {match['added']}{typed.removeprefix(start)}`"
+    return hint[: match.start()] + advice + hint[match.end() :]

@@ -20,7 +20,7 @@ def locate(run_dir: Path, rank: int) -> Path:
 
 
 def read(record: Path) -> dict[str, str]:
-    """A record that is missing or damaged is empty."""
+    """Return the recorded digests by path, or none if the record is missing or damaged."""
     try:
         return dict(json.loads(read_plain(record)))
     except (OSError, ValueError, TypeError):
@@ -28,13 +28,13 @@ def read(record: Path) -> dict[str, str]:
 
 
 def digests(files: Iterable[str]) -> dict[str, str]:
-    """Missing files are left out: they were temporary, or the script will fail without them."""
-    found = {}
+    """Hash the files. Missing ones are left out: they were temporary, or the script will fail without them."""
+    by_path = {}
     for path in map(Path, files):
         with suppress(OSError):
             if path.is_file():
-                found[str(path.absolute())] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return found
+                by_path[str(path.absolute())] = hashlib.sha256(path.read_bytes()).hexdigest()
+    return by_path
 
 
 def edited(recorded: dict[str, str], now: dict[str, str]) -> list[str]:

@@ -19,8 +19,8 @@ def silence_broken() -> None:
 
     Otherwise the flush at exit would fail again, and Python would exit with code 120.
     """
-    for found in (sys.stdout, sys.stderr):
-        stream = getattr(found, "wrapped", found)  # click's wrapper hides flush errors
+    for outer_stream in (sys.stdout, sys.stderr):
+        stream = getattr(outer_stream, "wrapped", outer_stream)  # click's wrapper hides flush errors
         try:
             stream.flush()
         except OSError:

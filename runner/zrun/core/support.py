@@ -18,8 +18,8 @@ BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 
 def older(version: str, minimum: str) -> bool:
     """Compares major and minor, so `2.6.0a0+nv24.12` counts as 2.6. A version without them is not called older."""
-    found = re.match(r"(\d+)\.(\d+)", version)
-    return found is not None and [int(found[1]), int(found[2])] < [int(part) for part in minimum.split(".")]
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return match is not None and [int(match[1]), int(match[2])] < [int(part) for part in minimum.split(".")]
 
 
 def own_python() -> str:

@@ -1,7 +1,8 @@
-"""The files through which a job file's new run finds out that its training is that of an unfinished run.
+"""Keeps a new run from starting over on a training that an earlier run has not finished.
 
-The launch offers the unfinished runs that it has left alone. A rank takes that list at its first training, and notes
-the run that matches, if any. See launch/job_file.py.
+The launch of a job file cannot always tell whether it is the same training, but a rank can. So the launch *offers* the
+unfinished runs that it has not resumed, in a file. A rank takes that list at its first training, and notes the run that
+*matches*, if any, in a second file. See launch/job_file.py.
 """
 
 import json

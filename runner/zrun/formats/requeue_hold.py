@@ -19,7 +19,7 @@ VALID_S: Final = 150.0
 
 
 def renew(folder: RunFolder, node: str) -> bool:
-    """Return whether a requeue waits for this node. Raises OSError."""
+    """Create or renew the node's hold, and return whether a requeue waits for it. Raises OSError."""
     handle = os.open(_path(folder, node), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         os.utime(handle)
@@ -29,7 +29,7 @@ def renew(folder: RunFolder, node: str) -> bool:
 
 
 def release(folder: RunFolder, node: str) -> None:
-    """Raises OSError."""
+    """Withdraw the node's hold. Raises OSError."""
     _path(folder, node).unlink(missing_ok=True)
 
 

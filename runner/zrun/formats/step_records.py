@@ -87,25 +87,30 @@ class StepComparison:
 
 def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> StepComparison:
     """Compare the values that both records have."""
-    result = StepComparison(now.step)
+    comparison = StepComparison(now.step)
     for part in Part:
         old = before.parts.get(part, {})
         pairs = [
             ChangedValue(part, name, old[name], new) for name, new in now.parts.get(part, {}).items() if name in old
         ]
+
         floor = _SMALL_LOSS if part is Part.LOSSES else 0.0
         answers = [_agrees(pair.before, pair.now, tolerances.get(part), floor) for pair in pairs]
-        result.changes += [pair for pair, agrees in zip(pairs, answers, strict=True) if agrees is False]
+        comparison.changes += [pair for pair, agrees in zip(pairs, answers, strict=True) if agrees is False]
         if any(agrees is not None for agrees in answers):
-            result.compared.add(part)
+            comparison.compared.add(part)
+
         floats = [pair for pair in pairs if isinstance(pair.now, float)]
         if pairs and all(answers) and all(pair.before == pair.now != 0 for pair in floats):
-            result.identical.add(part)
-    return result
+            comparison.identical.add(part)
+    return comparison
 
 
 def _agrees(before: Value, now: Value, tolerance: float | None, floor: float) -> bool | None:
-    """Return None if the values cannot tell. Numbers below `floor` may differ as much as that one."""
+    """Return whether two values agree, or None if they cannot tell.
+
+    The tolerance is relative, but a number below `floor` may differ by as much as `floor` itself could.
+    """
     if isinstance(before, list) and isinstance(now, list):
         if not (before and now):
             return None

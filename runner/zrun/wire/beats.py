@@ -65,6 +65,7 @@ class _Rows(msgspec.Struct, frozen=True, array_like=True):
     jobs: dict[str, _JobRows]
 
 
+# The first two read the changing fields as a tuple. The next two are the defaults that clear those fields.
 _OF_JOB: Final = attrgetter(*JobBeat.__struct_fields__)
 _OF_VITALS: Final = attrgetter(*VitalsBeat.__struct_fields__)
 _JOB_WITHOUT: Final = dict(zip(JobBeat.__struct_fields__, _OF_JOB(JobBeat()), strict=True))
@@ -109,8 +110,8 @@ def unpack(beat: bytes) -> Beat:
 
 def rows_in(beat: bytes, job: str) -> bytes | None:
     """Decode only this job's rows; None if the job is absent."""
-    found = _rows.decode(beat).jobs.get(job)
-    return found.rows if found is not None else None
+    job_rows = _rows.decode(beat).jobs.get(job)
+    return job_rows.rows if job_rows is not None else None
 
 
 def join(stable: NodeReport, beat: Beat) -> NodeReport:

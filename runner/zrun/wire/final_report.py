@@ -13,7 +13,7 @@ from zrun.wire.report import Doing, JobReport
 
 
 def write_final_report(folder: RunFolder, node: str, boot: str, report: JobReport) -> None:
-    """Raises OSError."""
+    """Store the report, with the `boot` id of the agent that has made it. Raises OSError."""
     plain = limit_integers(encodable(msgspec.to_builtins(report, builtin_types=(bytes,))))
     write_bytes(_path(folder, node, report.attempt), msgspec.msgpack.encode((boot, plain)))
 

@@ -56,6 +56,7 @@ class UpReader:
             raise ProtocolError(f"a frame of {len(frame)} bytes exceeds the limit of {LARGEST_UP}")
         if self._prefix and frame.startswith(self._prefix):
             return frame[len(self._prefix) :]
+
         try:
             if not frame.startswith(_REPORT):
                 return _up.decode(frame)

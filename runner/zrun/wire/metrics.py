@@ -1,4 +1,8 @@
-"""What a node tells the coordinator about the values that its ranks report."""
+"""What a node tells the coordinator about the values that its ranks report.
+
+There are two kinds of news: data for the charts, and a *bad loss*, which is one that is not finite. A bad loss may pass
+or last, so later reports add its *course*.
+"""
 
 import math
 from collections.abc import Mapping
@@ -80,6 +84,7 @@ class ChartData(msgspec.Struct, frozen=True):
 
 
 def parse_bad_loss(rank: int, note: Mapping[str, Any]) -> BadLoss:
+    """Convert a rank's BAD_LOSS event."""
     name, value = (str(note.get(key))[:MAX_NAME_LENGTH] for key in ("name", "value"))
     after = note.get("lasts_after")
     step = int(note.get("step") or 0)
@@ -94,7 +99,10 @@ def with_course(known: BadLoss, course: LossCourse | None) -> BadLoss:
 
 
 def is_news(loss: BadLoss, known: BadLoss | None) -> bool:
-    """Other ranks and later attempts see the same divergence again. Only a lasting one after a recovery is new."""
+    """Whether `loss` is worth reporting after the `known` one.
+
+    Other ranks and later attempts see the same divergence again. Only a lasting one after a recovery is new.
+    """
     return known is None or (loss.lasts_after is not None and loss.lasts_after > known.step)
 
 

@@ -1,4 +1,7 @@
-"""The node check's request and reply, carried by `Examine` and `Examined`."""
+"""The node check's request and reply, carried by `Examine` and `Examined`.
+
+To find a faulty node, the coordinator has pairs of nodes run a short computation and an all-reduce.
+"""
 
 from typing import Final, Literal, get_args
 

@@ -192,9 +192,9 @@ class JobConfig(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, env=text, env_bytes=others, secrets=secrets, secret_bytes=more)
 
     def merge_binary(self) -> "JobConfig":
-        given = env.merge_binary(self.env, self.env_bytes)
+        variables = env.merge_binary(self.env, self.env_bytes)
         secrets = env.merge_binary(self.secrets, self.secret_bytes)
-        return msgspec.structs.replace(self, env=given, env_bytes={}, secrets=secrets, secret_bytes={})
+        return msgspec.structs.replace(self, env=variables, env_bytes={}, secrets=secrets, secret_bytes={})
 
 
 class Order(msgspec.Struct, frozen=True, tag="order", tag_field="t"):
@@ -229,7 +229,10 @@ class PeerLists:
 
     @staticmethod
     def _with(order: Order, lists: Mapping[str, list[Peer]]) -> Order:
-        jobs = {job: one.with_peers(lists[job]) if job in lists else one for job, one in order.jobs.items()}
+        jobs = {
+            job: job_order.with_peers(lists[job]) if job in lists else job_order
+            for job, job_order in order.jobs.items()
+        }
         return msgspec.structs.replace(order, jobs=jobs)
 
 

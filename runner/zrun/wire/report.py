@@ -171,7 +171,7 @@ class JobReport(msgspec.Struct, frozen=True):
     checkpoints: list[CheckpointInfo] = []
     """Committed in `attempt`, oldest first, at most the newest 8."""
     script_save: ScriptSave | None = None
-    """The newest in `attempt`."""
+    """The script's newest own save in `attempt`."""
     save_failures: list[dict[str, Any]] = []
     """{step, error, disk_full} of saves that failed in `attempt`."""
     resumed_step: int | None = None
@@ -264,7 +264,7 @@ class JobReport(msgspec.Struct, frozen=True):
     accounts: bytes = b""
     """The time account of each rank that has completed a step (core/ipc/time_account.py)."""
     loader: LoaderInfo | None = None
-    """That of the lowest rank which has waited for one."""
+    """The slowest loader of the lowest rank that has waited for one."""
     protection: Protection | None = None
     """Only the node of rank 0 has it, once that rank trains."""
     missing_mirror: str = ""

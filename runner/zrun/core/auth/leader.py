@@ -1,4 +1,7 @@
-"""Chooses which of several coordinators (`URL,URL`) to contact, following redirects from standbys to the leader."""
+"""Chooses which coordinator to contact, when the user has listed several (`URL,URL`).
+
+Only one of them, the leader, serves requests. The others are standbys, which may answer with the leader's address.
+"""
 
 from typing import Final
 
@@ -7,7 +10,11 @@ LEADER_HEADER: Final = "zrun-leader"
 
 
 class LeaderLocator:
-    """Selects the next address to try from the outcome of earlier requests. Does no I/O."""
+    """Selects the next address to try from the outcome of earlier requests. Does no I/O.
+
+    The caller asks `now` before each request, and calls `failed` if the request fails. An address that a standby has
+    reported is tried first. Without one, the listed addresses take turns.
+    """
 
     def __init__(self) -> None:
         self._turn = 0

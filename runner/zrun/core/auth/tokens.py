@@ -61,7 +61,7 @@ def read(token: str, given: str, now: float, purpose: str = "token") -> Grant | 
     scope, job, until, *signature = given.split(".", 3)[:4] if given.count(".") == 3 else ("", "", "")
     if scope not in set(Scope) or not signature or not (until.isascii() and until.isdigit() and len(until) <= 12):
         return None
-    found = Grant(Scope(scope), "" if job == ANY_JOB else job, int(until))
-    if not is_same(given, derive(token, found, purpose)) or 0 < found.until <= now:
+    grant = Grant(Scope(scope), "" if job == ANY_JOB else job, int(until))
+    if not is_same(given, derive(token, grant, purpose)) or 0 < grant.until <= now:
         return None
-    return found
+    return grant

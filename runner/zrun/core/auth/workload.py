@@ -1,4 +1,8 @@
-"""The part of a shared coordinator that belongs to one Kubernetes workload: its nodes, and the runs of its name."""
+"""Says which nodes and jobs the token of one Kubernetes workload may touch.
+
+Many workloads can share a coordinator, and the pods of one must not act for another. So their token carries the
+workload's name and uid, and the names of nodes and jobs are compared with those.
+"""
 
 import re
 from dataclasses import dataclass
@@ -12,7 +16,7 @@ UID: Final = re.compile(r"[-0-9A-Za-z]{1,63}")
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """`name` is the job's. Earlier workloads of that name left runs that this one may resume."""
+    """A workload, identified by its job's name and its uid. It may resume earlier runs of the same name."""
 
     name: str
     uid: str
@@ -29,7 +33,10 @@ class Workload:
         return Grant(Scope.WORKLOAD, f"{dns_label(self.name)}_{self.uid}", until)
 
     def node(self, index: str) -> str:
-        """A replacement has its predecessor's name, which tells the coordinator that the old ranks are gone."""
+        """Return the node name for the pod with this index.
+
+        A replacement pod has its predecessor's name, which tells the coordinator that the old ranks are gone.
+        """
         return f"{dns_label(self.name)}-{self.uid[:5]}-{index}"
 
     def owns_node(self, node: str) -> bool:

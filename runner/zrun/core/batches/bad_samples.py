@@ -1,6 +1,7 @@
-"""Names for the samples of a script's own map-style dataset, which stay the same in every attempt.
+"""Names the samples of a script's own map-style dataset, in a way that stays the same in every attempt.
 
-A job's quarantine lists them beside batch ids, as in `sample 77 of Images/200/shuffled, spare 12`.
+A sample that keeps raising goes into the job's *quarantine*, the list of data that later attempts avoid. That list
+holds strings: batch ids, and sample names such as `sample 77 of Images/200/shuffled, spare 12`.
 """
 
 import re
@@ -25,10 +26,12 @@ class FailedRead(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class BadSample:
+    """A sample in the quarantine."""
+
     source: str
     """The dataset's class, its length and what else tells it from the script's other datasets, joined by `/`."""
     index: int
-    """Inside any `Subset`, so that every split names the sample alike."""
+    """The index in the dataset inside any `Subset`, so that every split names the sample alike."""
     spare: int | None = None
     """What replaces it in a batch that has no other sample. This index is the loader's own."""
 

@@ -1,7 +1,11 @@
-"""Batch ids.
+"""Gives each batch an id, so that a report can name the batch that failed and a restart can skip it.
 
-A Session names a global batch by its position: `e2-s001840-7f3a9c21`. The id is the same after any restart, so the
-batch can be skipped. A batch that zrun only observes is named by its content: `b-04d17f3a9c21`.
+There are three forms:
+
+- `e2-s001840-7f3a9c21` names a Session's global batch by its epoch, its *ordinal* (its number in the whole run) and a
+  digest of its samples. The id is the same after any restart, so the batch can be skipped.
+- `b-04d17f3a9c21` names a batch that zrun only observes, by its content.
+- `s001840` stands for whichever batch has that ordinal, in a list of batches to skip.
 """
 
 import hashlib
@@ -19,9 +23,10 @@ _NO_EPOCH: Final = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class BatchId:
-    """`epoch` counts from 0, `ordinal` from 1 over the whole run; `digest` is 32 bits.
+    """A batch id as the three 32-bit numbers that the heartbeat block stores.
 
-    An id by content has no epoch, and its ordinal holds 16 more bits of the digest.
+    `epoch` counts from 0, and `ordinal` from 1. An id by content has no epoch, and its ordinal holds 16 more bits of
+    the digest.
     """
 
     epoch: int
@@ -31,6 +36,7 @@ class BatchId:
     @classmethod
     def of_content(cls, content: str) -> "BatchId":
         high, low = struct.unpack(">HI", hashlib.blake2b(content.encode(), digest_size=6).digest())
+        # Add 1, because an ordinal of 0 means that there is no batch.
         return cls(_NO_EPOCH, high + 1, low)
 
     def __str__(self) -> str:
@@ -45,12 +51,12 @@ class BatchId:
     @classmethod
     def parse(cls, text: str) -> "BatchId":
         """The inverse of `str`; raises ValueError for anything else."""
-        if found := _CONTENT_TEXT.fullmatch(text):
-            return cls(_NO_EPOCH, int(found[1], 16) + 1, int(found[2], 16))
-        found = _TEXT.fullmatch(text)
-        if found is None:
+        if match := _CONTENT_TEXT.fullmatch(text):
+            return cls(_NO_EPOCH, int(match[1], 16) + 1, int(match[2], 16))
+        match = _TEXT.fullmatch(text)
+        if match is None:
             raise ValueError(f"not a batch id: {text!r} (expected for example e2-s001840-7f3a9c21)")
-        return cls(int(found[1]), int(found[2]), int(found[3], 16))
+        return cls(int(match[1]), int(match[2]), int(match[3], 16))
 
 
 def names_content(batch: str) -> bool:
@@ -70,8 +76,8 @@ def names_ordinal(batch: str) -> bool:
 
 def ordinal_of(skipped: str) -> int:
     """Return the ordinal of an entry in a list of batches to skip."""
-    found = _ANY.fullmatch(skipped)
-    return int(found[1]) if found else BatchId.parse(skipped).ordinal
+    match = _ANY.fullmatch(skipped)
+    return int(match[1]) if match else BatchId.parse(skipped).ordinal
 
 
 def batch_digest(fingerprint: str, seed: int, indices: Iterable[int]) -> int:

@@ -33,25 +33,25 @@ _BUILD_S: Final = 20.0
 
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
-    own = without(given)
+    original = without(given)
     if "ld-preload" not in folder.context().disable_hooks and (library := _library()):
-        added = {"LD_PRELOAD": _join(own.get("LD_PRELOAD"), str(library))}
+        added = {"LD_PRELOAD": _join(original.get("LD_PRELOAD"), str(library))}
     else:
-        added = {"PYTHONPATH": _join(str(_SITE), own.get("PYTHONPATH"))}
+        added = {"PYTHONPATH": _join(str(_SITE), original.get("PYTHONPATH"))}
     return added | {env.COMMAND_DIR: str(folder.path)}
 
 
 def without(given: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the entries that `variables` and the library have added."""
-    own = dict(given)
-    for name in {"LD_PRELOAD", "PYTHONPATH"} & own.keys():
-        entries = own[name].replace(" ", ":").split(":") if name == "LD_PRELOAD" else own[name].split(":")
+    original = dict(given)
+    for name in {"LD_PRELOAD", "PYTHONPATH"} & original.keys():
+        entries = original[name].replace(" ", ":").split(":") if name == "LD_PRELOAD" else original[name].split(":")
         kept = [entry for entry in entries if entry != str(_SITE) and _LIBRARY_PREFIX not in entry]
         if not kept:
-            del own[name]
+            del original[name]
         elif kept != entries:
-            own[name] = ":".join(kept)
-    return own
+            original[name] = ":".join(kept)
+    return original
 
 
 def _join(*entries: str | None) -> str:
@@ -74,11 +74,13 @@ def _library() -> Path | None:
 
 
 def _build(source: Path, path: Path) -> None:
+    """Compile the library and move it into place, so that no process can load half of it."""
     compiler = next(filter(None, map(shutil.which, ("cc", "gcc", "clang"))), "cc")
     make_folder(path.parent)
     with tempfile.TemporaryDirectory(dir=path.parent) as scratch:
         built = Path(scratch, path.name)
         command = [compiler, "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-o", str(built), str(source)]
+        # The path is passed as a list of byte values, which needs no quoting in C.
         command.append(f"-DSITE={','.join(map(str, bytes(_SITE)))}")
         subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_S, check=True)
         built.chmod(0o700)

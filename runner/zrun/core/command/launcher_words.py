@@ -14,17 +14,18 @@ _SEPARATOR: Final = re.compile(r"[;&|(\n]+")
 
 
 def starts_launcher(words: Sequence[str]) -> bool:
-    """`words` are the arguments of a process. They may hold a shell's command line."""
+    """Whether a process with these arguments runs a launcher. They may hold a shell's command line."""
     return any(_is_launcher(command.split()) for command in _SEPARATOR.split(" ".join(words)))
 
 
 def mentions_launcher(words: Sequence[str]) -> bool:
-    """For the arguments of a program such as srun, whose own options are unknown."""
+    """Whether a launcher's command begins at any word. This suits a program such as srun, whose options vary."""
     split = " ".join(words).split()
     return any(_is_launcher(split[index:]) for index in range(len(split)))
 
 
 def _is_launcher(words: list[str]) -> bool:
+    """Whether the first word after any prefixes is a launcher that has something to launch."""
     for index, word in enumerate(words):
         name = word if "=" in word else word.rpartition("/")[2]
         rest = words[index + 1 :]

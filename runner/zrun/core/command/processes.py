@@ -1,4 +1,9 @@
-"""What a host does with the processes of its command: it ends them, and reports those that train out of its sight."""
+"""Waits for, signals and inspects the processes of a command such as `zrun bash train.sh`.
+
+The process that runs the command is its *host* (see core/ipc/command_folder.py). Each launch that zrun takes over
+becomes a job, which looks after its own processes. The host uses this module for all the others: it ends them when the
+command must stop, and warns if they train without being watched.
+"""
 
 import os
 import shlex
@@ -51,19 +56,19 @@ def signal_command(number: int) -> list[Proc]:
     A shell that traps the signal would go on to its next line. It gets one that nobody traps, at which bash still runs
     its EXIT trap.
     """
-    below = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
-    for proc in below:
+    processes = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
+    for proc in processes:
         syscalls.send(proc.pid, signal.SIGVTALRM if _program(proc.pid) in _SHELLS else number, proc.started)
-    return below
+    return processes
 
 
 def end_command(number: int) -> None:
     """Signal the command's processes, wait for them, and kill those that are left after GRACE_S."""
-    below = signal_command(number)
+    processes = signal_command(number)
     deadline = time.monotonic() + GRACE_S
-    while any(map(procfs.is_alive, below)) and time.monotonic() < deadline:
+    while any(map(procfs.is_alive, processes)) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
-    for proc in below:
+    for proc in processes:
         syscalls.send(proc.pid, signal.SIGKILL, proc.started)
 
 
@@ -81,7 +86,11 @@ def close_launches(folder: CommandFolder, status: int) -> None:
 
 
 class Escapes:
-    """Looks for ranks that a launcher has started by itself, and warns once of each launcher."""
+    """Warns of *escapes*: processes below the command that seem to train without zrun watching them.
+
+    The host calls `look` in its loop, which scans the process tree at most once a second. Each process is reported
+    once, and that report also covers its descendants.
+    """
 
     def __init__(self, warn: Callable[[str], None], secret_names: Sequence[str] = ()) -> None:
         self._warn = warn
@@ -90,18 +99,22 @@ class Escapes:
         self._reported: set[int] = set()
         self._first_seen: dict[Proc, float] = {}
         self._own = [os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES]
+        """The host's own values of the rank variables. A process that has merely inherited them is no rank."""
 
     def look(self) -> None:
         now = time.monotonic()
         if now < self._look_at:
             return
         self._look_at = now + _LOOK_EVERY_S
+
         stats = list(filter(None, map(procfs.read_stat, _outside_jobs(os.getpid()))))
         self._first_seen = {stat.proc: self._first_seen.get(stat.proc, now) for stat in stats}
+
         for stat in stats:
             if stat.ppid in self._reported:
                 self._reported.add(stat.pid)
             elif stat.pid not in self._reported and (text := self._describe(stat, now)):
+                # For a rank, remember its launcher, so that the other ranks cause no further warnings.
                 self._reported.add(stat.ppid if self._is_rank(stat.pid) else stat.pid)
                 self._warn(text)
 
@@ -118,17 +131,20 @@ class Escapes:
 
     def _shown_words(self, pid: int) -> list[str]:
         """Return a process's arguments without secrets. The command may have given it other values of them."""
-        theirs = [os.fsdecode(procfs.environ(pid).get(name.encode(), b"")) for name in self._secret_names]
-        redactor = Redactor([*env.select(self._secret_names).values(), *theirs])
+        process_values = [os.fsdecode(procfs.environ(pid).get(name.encode(), b"")) for name in self._secret_names]
+        redactor = Redactor([*env.select(self._secret_names).values(), *process_values])
         return list(map(redactor.text, _words(pid)))
 
     def _describe(self, stat: procfs.ProcessStat, now: float) -> str:
+        """Return the warning about this process, or "" if it needs none."""
         words = self._shown_words(stat.pid)
         line = shlex.join(words)
         if "multiprocessing" in line or _words(stat.pid) == _words(stat.ppid):  # a worker, or a fork before its exec
             return ""
+
         if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
+
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
@@ -138,6 +154,8 @@ class Escapes:
                 "a launcher has started ranks out of zrun's sight, so they are not watched; to have them watched, run "
                 f"this in its place: zrun --nproc-per-node {ranks} {script}"
             )
+
+        # The upper bound keeps the memory map from being read at every later scan.
         is_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
         if is_long and "libtorch" in procfs.read_or_empty(PROC / str(stat.pid) / "maps") and not _has_job(stat.pid):
             return f"this stage has no launcher, so it is not watched; if it trains, put zrun in front of it: {line}"

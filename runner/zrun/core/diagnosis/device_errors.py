@@ -32,7 +32,7 @@ NCCL2_ABORTED: Final = "NCCL's watchdog aborted the process: "
 
 
 def device_error_code(message: str) -> ErrorCode | None:
-    """Return None if the message is not about an accelerator or its network adapter."""
+    """Return the code for the message, or None if it is not about an accelerator or its network adapter."""
     return next((code for code, pattern in _PATTERNS.items() if re.search(pattern, message, re.IGNORECASE)), None)
 
 

@@ -1,4 +1,8 @@
-"""The record of one rank's failure. Root cause analysis is in zrun.decisions.root_cause."""
+"""The record of one rank's failure, and its wording in messages.
+
+An agent builds it from the rank's exit, exception and last heartbeat. The coordinator journals it, and
+zrun.decisions.root_cause compares the failures of all ranks to find the cause.
+"""
 
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
@@ -142,6 +146,7 @@ class Failure:
 
     @property
     def named_step(self) -> int | None:
+        """The step that messages name, which is known even if a plain loop fails before its first update."""
         return 1 if self.in_first_step else self.step
 
     @property
@@ -160,7 +165,7 @@ class Failure:
     @classmethod
     def from_dict(cls, value: dict[str, Any]) -> "Failure":
         """Ignores unknown keys. Raises KeyError, ValueError or TypeError for invalid input."""
-        known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
+        known = {declared.name: value[declared.name] for declared in fields(cls) if declared.name in value}
         known["kind"] = FailureKind(known["kind"])
         if known.get("growth") is not None:
             known["growth"] = Growth.from_dict(known["growth"])
@@ -174,34 +179,34 @@ class Failure:
     def describe(self) -> str:
         """How it ended: `ValueError: bad sample`, `killed by SIGKILL` or `exited with code 7`."""
         if self.rank < 0 and self.message:  # a launch or setup failure
-            what = self.message
+            description = self.message
         elif self.abort_message:
-            what = f"killed by {self.signal}: {summarize(self.abort_message)}"
+            description = f"killed by {self.signal}: {summarize(self.abort_message)}"
         elif cause := self._reason_for_aborted_communicator():
-            what = f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
+            description = f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
         elif self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
-            what = f"{self.exception}: {summarize(self.message)}"
+            description = f"{self.exception}: {summarize(self.message)}"
         elif self.exception:
-            what = f"{self.exception}: {self.message}" if self.message else self.exception
+            description = f"{self.exception}: {self.message}" if self.message else self.exception
         elif self.kind is FailureKind.PREEMPTED:
-            what = f"{self.message}: killed by {self.signal}"
+            description = f"{self.message}: killed by {self.signal}"
         elif self.signal:
-            what = f"killed by {self.signal}"
+            description = f"killed by {self.signal}"
         elif self.exit_code is not None:
-            what = f"exited with code {self.exit_code}"
+            description = f"exited with code {self.exit_code}"
             if self.kind is FailureKind.EXITED and self.message:  # sys.exit("why")
-                what += f": {self.message}"
+                description += f": {self.message}"
         else:
-            what = self.message or self.kind.value
-        return what
+            description = self.message or self.kind.value
+        return description
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
         places = [place for place in (self.where, self._describe_step(), self._describe_batch()) if place]
         if self.sample is not None:
             places.append(self._describe_sample())
-        who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
-        return f"{who}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
+        subject = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
+        return f"{subject}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
 
     def _describe_step(self) -> str | None:
         first, last = self.step_range or (0, 0)
@@ -212,7 +217,7 @@ class Failure:
         return f"step {self.named_step}" if self.named_step else None
 
     def _describe_batch(self) -> str | None:
-        """After a step, a rank shows a batch that it is done with, unless that is an evaluation's own."""
+        """Name the batch, unless it is left over from a completed step. An evaluation's own batch is named."""
         is_evaluated = self.phase == "eval" and names_content(self.batch or "")
         if not self.batch or (self.after_step and not is_evaluated):
             return None

@@ -20,7 +20,9 @@ _CACHED_SHARE: Final = 0.05
 _LEAK_SHARE: Final = 0.02
 """Below these shares of the capacity, an amount is found on any full GPU."""
 _LEAK_SHARE_OF_ROOM: Final = 1 / 3
+"""Growth is blamed only if it has taken this share of the memory that the first steps left free."""
 _FAR_LARGER: Final = 1.25
+"""A step that needs this many times the earlier peak is the sole cause."""
 
 
 class Filler(Enum):
@@ -36,7 +38,7 @@ class Filler(Enum):
 
 @dataclass(frozen=True, slots=True)
 class GpuFigures:
-    """In bytes, at the allocation that failed."""
+    """The state of the GPU's memory at the allocation that failed, in bytes."""
 
     requested: int
     total: int
@@ -69,8 +71,8 @@ def parse_figures(message: str) -> GpuFigures | None:
     """Return None unless the error comes from torch's caching allocator."""
 
     def find(pattern: str) -> int | None:
-        found = re.search(pattern.format(_SIZE), message)
-        return int(float(found[1]) * _UNITS[found[2]]) if found else None
+        match = re.search(pattern.format(_SIZE), message)
+        return int(float(match[1]) * _UNITS[match[2]]) if match else None
 
     requested = find("Tried to allocate {}")
     total = find("total capacity of {}")
@@ -83,7 +85,7 @@ def parse_figures(message: str) -> GpuFigures | None:
 
 
 def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
-    """Return what the figures show. `steps` are the rank's earlier ones, if there were enough."""
+    """Return the causes that the figures support. `steps` describes the earlier steps, if there were enough."""
     capacity = min(figures.total, figures.allowed or figures.total)
     if steps is not None:
         room = capacity - figures.others - steps["early_peak"]

@@ -70,7 +70,7 @@ class Growth:
     pid: int
     """The process that holds the most, or 0."""
     per_s: float
-    """In bytes or as a count, like the other amounts. For a shared resource, it covers all of the node's ranks."""
+    """The growth per second, in bytes or as a count. For a shared resource, it covers all of the node's ranks."""
     lasted_s: float
     room: int
     """What was left at the end."""
@@ -80,7 +80,7 @@ class Growth:
     exhausted: bool = False
     """The limit was reached, as far as sampling can tell."""
     across_steps: bool = True
-    """Otherwise it grew between two steps, as in one evaluation."""
+    """False if all of the growth happened between two steps, as in one evaluation."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

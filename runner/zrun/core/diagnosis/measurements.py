@@ -7,10 +7,10 @@ class GpuSteps(TypedDict):
     """The bytes that torch had allocated on a rank's GPU in the steps that this process completed."""
 
     early_resting: int
-    """Between two of the first steps, once the optimizer had its state."""
+    """The allocation between two of the first steps, once the optimizer had its state."""
     early_peak: int
     resting: int
-    """Between the latest steps."""
+    """The allocation between the latest steps."""
     peak: int
 
 

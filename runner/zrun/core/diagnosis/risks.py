@@ -1,4 +1,8 @@
-"""Resume risks: signs that a resumed job may differ from an uninterrupted one."""
+"""Names and words *resume risks*: signs that a resumed job may differ from an uninterrupted one.
+
+A rank reports each risk under a code, such as the constants here. Most risks only cause a warning, unless the job sets
+`checkpoint.strict`.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -31,7 +35,7 @@ DIFFERING_PART: Final = {
     "generators-differ": "state",
     BATCH_DIFFERS: "data",
 }
-"""What a risk shows to be unlike the save. `state` is all that zrun does not compare."""
+"""For a risk's code, the part that differs from the save. `state` stands for all that zrun does not compare."""
 
 
 def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool = False) -> str:

@@ -20,7 +20,9 @@ _LIBRARY: Final = re.compile(r"^.*?/lib(?:64)?/python\d+(?:\.\d+)?t?/")
 _STDLIB: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", "platstdlib"))
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
 _DUMPED: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE)
+"""A frame in a dump of faulthandler."""
 _SPIED: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\)$", re.MULTILINE)
+"""A frame in a dump of py-spy."""
 _INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _TORCH_FOLDER: Final = re.compile(r"(?<![^/])torch/")
 
@@ -46,9 +48,9 @@ class UserCode:
         """
         if file.startswith(("<", *self.ours)) or any(part in file for part in _NEVER) or self._path_in_torch(file):
             return False
-        found = _LIBRARY.match(file)
-        library = max(len(found[0]) if found else 0, _longest(file, _STDLIB))
-        return library == 0 or _longest(file, self.own) > library
+        match = _LIBRARY.match(file)
+        library_length = max(len(match[0]) if match else 0, _longest(file, _STDLIB))
+        return library_length == 0 or _longest(file, self.own) > library_length
 
     def innermost(self, frames: Sequence[tuple[str, int]]) -> tuple[str, int] | None:
         """Return the innermost user frame of `frames`, which are ordered outermost first."""
@@ -106,13 +108,16 @@ def _find_frames(text: str) -> list[re.Match[str]]:
 
 
 def _main_thread(text: str) -> str:
+    """Return the part of a dump that shows the crashed thread, or else the main thread."""
     starts = [match.start() for match in _THREAD.finditer(text)]
-    threads = [text[a:b] for a, b in zip(starts, [*starts[1:], len(text)], strict=False)] or [text]
+    threads = [text[start:end] for start, end in zip(starts, [*starts[1:], len(text)], strict=False)] or [text]
     mark = "Current thread" if text.startswith("Fatal Python error") else '"MainThread"'
+    # faulthandler does not label the main thread, but prints it last.
     return next((thread for thread in threads if mark in thread.partition("\n")[0]), threads[-1])
 
 
 def _longest(file: str, folders: Iterable[str]) -> int:
+    """Return the length of the longest of the `folders` that contains `file`, or 0."""
     return max((len(folder) for folder in folders if file.startswith(folder)), default=0)
 
 

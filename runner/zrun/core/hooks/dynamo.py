@@ -40,6 +40,7 @@ def _nothing(*_: object) -> Any:
 is_tracing: Callable[[], bool] = _nothing
 """Call it as `dynamo.is_tracing()`, because `connect` replaces it."""
 _swap_callback: Callable[[Any], Any] = _nothing
+"""Sets Dynamo's callback for new frames, and returns the previous one. None turns Dynamo off."""
 _skip_code: Callable[[CodeType], None] = _nothing
 _skipped: set[CodeType] = set()
 
@@ -50,15 +51,17 @@ def connect() -> None:
     torch: Any = sys.modules.get("torch")
     if is_tracing is not _nothing or not hasattr(torch, "compiler"):
         return
-    frames = torch._C._dynamo.eval_frame  # noqa: SLF001 - the public functions import Dynamo
-    if hasattr(frames, "skip_code"):  # torch 2.6
-        _skip_code = frames.skip_code
+
+    eval_frame = torch._C._dynamo.eval_frame  # noqa: SLF001 - the public functions import Dynamo
+    if hasattr(eval_frame, "skip_code"):  # torch 2.6
+        _skip_code = eval_frame.skip_code
     else:
-        strategy = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.DEFAULT)  # noqa: SLF001
-        _skip_code = lambda code: frames.set_code_exec_strategy(code, strategy)  # noqa: E731
+        strategy = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, eval_frame._FrameAction.DEFAULT)  # noqa: SLF001
+        _skip_code = lambda code: eval_frame.set_code_exec_strategy(code, strategy)  # noqa: E731
+
     for code in list(_skipped):
         _skip_code(code)
-    _swap_callback, is_tracing = frames.set_eval_frame, torch.compiler.is_dynamo_compiling
+    _swap_callback, is_tracing = eval_frame.set_eval_frame, torch.compiler.is_dynamo_compiling
 
 
 def skipped(function: _F) -> _F:
@@ -115,6 +118,8 @@ def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard
     def hooked(*args: Any, **kwargs: Any) -> Any:
         if is_tracing() or guard.disabled:
             return original(*args, **kwargs)
+
+        # Run the observer up to its yield, with Dynamo off.
         callback = _swap_callback(None)
         try:
             observation = observer(*args, **kwargs)
@@ -129,6 +134,7 @@ def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard
         if observation is None:
             return original(*args, **kwargs)
 
+        # Make the call, and then resume the observer with its result or exception.
         outcome: tuple[Any, BaseException | None] = (None, None)
         try:
             outcome = (original(*args, **kwargs), None)
@@ -153,6 +159,8 @@ def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard
 
 
 def _visible(original: Callable[..., Any], callback: object) -> Callable[..., Any]:
+    """Return a function that turns Dynamo on again for the duration of a call to `original`."""
+
     @functools.wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
         _swap_callback(callback)

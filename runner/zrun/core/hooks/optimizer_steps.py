@@ -20,6 +20,7 @@ from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
 
 Listener = Callable[[Any], object]
 _VARIABLES: Final = {BEFORE_STEP: "_before", AFTER_STEP: "_after"}
+"""For each *side* of a step, the name of the global variable that holds its trigger."""
 _before: object = None
 _after: object = None
 _compiled = False
@@ -82,6 +83,8 @@ def _before_step(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any
 
 @dynamo.hidden
 def _then_notify(closure: Callable[..., Any], optimizer: object) -> Callable[..., Any]:
+    """Wrap a step's closure, so that the listeners that wait for it are called when it returns."""
+
     def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         loss = original(*args, **kwargs)
         notify(_AFTER_CLOSURE, optimizer)
@@ -106,12 +109,13 @@ def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> No
     """Call the listeners of one side."""
     if _diversion and any(take(side, optimizer) for take in _diversion):
         return
-    late = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()
-    for listener in (*_listeners[side], *late):
+    closure_listeners = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()
+    for listener in (*_listeners[side], *closure_listeners):
         listener(optimizer)
 
 
 def _note_compiled() -> bool:
+    """Record that a step has been compiled. Dynamo runs this function for real instead of tracing it."""
     global _compiled  # noqa: PLW0603 - a fact about the process
     _compiled = True
     return True
@@ -121,6 +125,8 @@ vars(_note_compiled)["_dynamo_marked_constant"] = True  # as assume_constant_res
 
 
 class _Trigger:
+    """Waits in a global variable, and calls the listeners when compiled code overwrites it with the optimizer."""
+
     def __init__(self, side: str) -> None:
         self._side, self._name, self._variables = side, _VARIABLES[side], globals()
 

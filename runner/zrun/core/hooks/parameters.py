@@ -5,6 +5,9 @@ A target whose hooks pass all arguments on unseen has no entry. An entry lists t
     name    a parameter with this name
     _       a parameter with any name, which the hooks take by its position
     ...     any further parameters. Without it, the hooks accept no others.
+
+If a new version of a library changes these parameters, patches.py treats the target as missing. Otherwise its hooks
+would silently read the wrong argument.
 """
 
 import inspect
@@ -68,7 +71,7 @@ _BY_MODULE: Final = {
 PARAMETERS: Final = {
     f"{module}.{target}": expected for module, targets in _BY_MODULE.items() for target, expected in targets.items()
 }
-"""By the hook's name in `disable_hooks`."""
+"""The same entries, keyed by the hook's name in `disable_hooks`."""
 
 
 def has_parameters(function: Any, expected: str) -> bool:

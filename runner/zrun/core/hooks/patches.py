@@ -37,6 +37,8 @@ _audit_listeners: dict[str, list[_AuditListener]] = {}
 
 @dataclass
 class _Process:
+    """This process's settings for hooks, and the features that it has switched off or warned of."""
+
     disabled: Collection[str]
     warn: Callable[[str], None]
     switched_off: set[str] = field(default_factory=set)
@@ -106,6 +108,7 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
         if feature.installer is None and is_disabled(feature, disabled):  # the script has asked for it
             switch_off(name, "of disable_hooks")
         return None
+
     module = module or importlib.import_module(feature.modules[0])
     missing = [hook for hook in feature.hooks if not exists(module, feature, hook)]
     if lacking := [hook for hook in missing if hook.required]:
@@ -113,6 +116,7 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
         return None
     if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
         warn_once(name, f"{name} is incomplete because {_describe_missing(module, feature, unexpected)}")
+
     dynamo.connect()
     unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
     return Patches(feature, module, unused)
@@ -141,7 +145,7 @@ def _locate(module: object, target: str) -> tuple[Any, str]:
 
 
 def _get(owner: object, name: str) -> Any:
-    """A method is returned as the class stores it, unbound."""
+    """Return an attribute, or _ABSENT. A method is returned as the class stores it, unbound."""
     return (inspect.getattr_static if isinstance(owner, type) else getattr)(owner, name, _ABSENT)
 
 
@@ -153,11 +157,14 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
         owner, name = _locate(module, hook.target)
     except AttributeError:
         return False
+
     value = _get(owner, name)
     if hook.kind is Kind.ATTRIBUTE:
+        # An instance's attribute is not on the class, so look for its name in the constructor's code too.
         code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
         is_declared = name in getattr(owner, "__annotations__", ())  # torch.compile replaces Module.__init__
         return value is not _ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
+
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False
     return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
@@ -177,9 +184,11 @@ class _WatchedMethod:
 
 
 class Patches:
-    """The hooks of one feature on one module. Attaching to a target that is missing or turned off does nothing.
+    """The hooks of one feature on one module.
 
-    Methods raise KeyError for a target that the table does not declare for this feature.
+    Each method that attaches a hook also records how to undo that, and `remove` runs those records in reverse.
+    Attaching to a target that is missing or turned off does nothing. A target that the table does not declare for this
+    feature raises KeyError.
     """
 
     def __init__(self, feature: Feature, module: Any = None, unused: Collection[str] = ()) -> None:
@@ -245,6 +254,7 @@ class Patches:
         if (replacement := make(original)) is original:
             return
         self._set(owner, name, replacement)
+
         if on is None and isinstance(owner, ModuleType) and callable(original):
             for module_name, module in list(sys.modules.items()):
                 if type(module) is not ModuleType or module.__dict__.get(name) is not original:
@@ -283,6 +293,7 @@ class Patches:
 
 
 def _wrap_once(wrap: Callable[[Any, Any], Any], hook: Callable[..., Any], original: Any) -> Any:
+    """Wrap `original` with `hook`, unless that has been done. Each wrapper lists the hooks that it contains."""
     wrappers = getattr(original, _WRAPPERS, ())
     if hook in wrappers:
         return original

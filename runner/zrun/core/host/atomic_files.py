@@ -29,7 +29,10 @@ def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
 
 
 def _write_object(path: Path, data: bytes, mode: int) -> None:
-    """A mounted bucket shows the new content only once the file is closed. A kill closes it too, perhaps empty."""
+    """Overwrite the file in place, on a mounted bucket that cannot rename.
+
+    The bucket shows the new content only once the file is closed. A kill closes it too, perhaps empty.
+    """
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     _write_and_close(handle, data)
 
@@ -51,6 +54,7 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """
     if os.path.lexists(path):  # check before writing, since the disk may be full
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
+
     temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
     try:
         _write_new(temporary, data, mode)
@@ -66,6 +70,7 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink()
+
     fsync_folder(path.parent)
 
 

@@ -27,12 +27,12 @@ class DeletionWatch:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._shared: bool | None = None
-        """Found out at the first check, because that may block."""
+        """Whether the folder is on shared storage. It is determined at the first check, because that may block."""
         self._checked_at = -math.inf
         self._hurried_at: float | None = None
         self._missing = False
         self._own_log = Path(str(_STDERR.readlink()).removesuffix(" (deleted)")) if _STDERR.is_symlink() else _STDERR
-        """Read now, because the link follows a directory that is renamed before its deletion."""
+        """The path of stderr. It is read now, because the link follows a folder that is renamed and then deleted."""
 
     def hurry(self) -> None:
         """Return to frequent checks, because the job has changed its state."""
@@ -47,15 +47,15 @@ class DeletionWatch:
         return now >= self.due_at
 
     def is_deleted(self, path: Path, now: float) -> bool:
-        """Checks only when due, and returns False in between. `now` is monotonic."""
+        """Whether `path` is missing at this check and the previous one. False unless a check is due at `now`."""
         if not self.is_due(now):
             return False
-        before, self._missing, self._checked_at = self._missing, is_missing(path), now
+        was_missing, self._missing, self._checked_at = self._missing, is_missing(path), now
         if self._shared is None:
             self._shared = is_network(self._folder)
         if self._hurried_at is None or self._missing:
             self._hurried_at = now
-        return before and self._missing
+        return was_missing and self._missing
 
     def restore_own_log(self) -> None:
         """If stderr is a deleted file, create it again with its contents, for stdout too if that is the same file."""
@@ -68,7 +68,7 @@ class DeletionWatch:
 
 
 def is_missing(path: Path) -> bool:
-    """False if the file system cannot tell."""
+    """Whether the path is known not to exist. Any other error of the file system gives False."""
     try:
         path.lstat()
     except OSError as error:

@@ -44,14 +44,15 @@ LOCAL: Final = frozenset(
 def kind_of(folder: Path) -> str:
     """Return the file system type, such as ext4 or nfs4, or "" if unknown."""
     real = folder.resolve()
-    best = -1
+    longest_match = -1
     kind = ""
     for line in read_or_empty(MOUNTS).splitlines():
-        point, found = line.split()[1:3]
-        point = point.replace(r"\040", " ")
-        if real.is_relative_to(point) and len(point) >= best:  # a later mount hides an earlier one
-            best = len(point)
-            kind = found
+        mount_point, mount_kind = line.split()[1:3]
+        # The kernel escapes a space in octal.
+        mount_point = mount_point.replace(r"\040", " ")
+        if real.is_relative_to(mount_point) and len(mount_point) >= longest_match:  # a later mount hides an earlier one
+            longest_match = len(mount_point)
+            kind = mount_kind
     return kind
 
 

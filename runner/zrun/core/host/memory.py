@@ -11,6 +11,7 @@ from zrun.core.host.procfs import PROC, read_number, read_or_empty
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 _V1: Final = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _V2: Final = ("memory.max", "memory.current", "")
+"""For each version of cgroups: the files with the limit and the usage, and the prefix of the keys in memory.stat."""
 _UNLIMITED: Final = 1 << 62
 MAX_SHARE: Final = 2 / 3
 """zrun allocates at most this share of the memory that would be free without it."""
@@ -24,7 +25,7 @@ class Memory(NamedTuple):
 
 
 def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS, *, pid: int | str = "self") -> Memory:
-    """Both numbers are very large if no limit is known."""
+    """Return the memory under the tightest limit. Both numbers are very large if no limit is known."""
     return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups, pid)])
 
 
@@ -72,6 +73,7 @@ def private_memory(pid: int, proc: Path = PROC) -> int | None:
 
 
 def _read_sizes(file: Path, *names: str) -> dict[str, int]:
+    """Return the named sizes in bytes, from lines such as `MemTotal: 1024 kB`."""
     lines = [line.split() for line in file.read_text(errors="replace").splitlines() if line.startswith(names)]
     return {words[0]: int(words[1]) << 10 for words in lines}
 
@@ -104,5 +106,5 @@ def _own_cgroups(controller: str, proc: Path, cgroups: Path, pid: int | str = "s
 
 
 def _reclaimable(cgroup: Path, prefix: str) -> int:
-    """A cgroup's usage includes the page cache, which reading a dataset fills up to the limit."""
+    """Return the size of the cgroup's page cache. It counts as used, and reading a dataset fills it to the limit."""
     return sum(read_number(cgroup / "memory.stat", prefix + key) for key in ("inactive_file", "active_file"))

@@ -14,10 +14,10 @@ from pathlib import Path
 def make_folder(folder: Path, *, mode: int = 0o700) -> None:
     """Create a directory and its missing parents with `mode`. Existing ones are unchanged. Raises OSError."""
     missing: list[Path] = []
-    step = folder
-    while not step.exists():
-        missing.append(step)
-        step = step.parent
+    ancestor = folder
+    while not ancestor.exists():
+        missing.append(ancestor)
+        ancestor = ancestor.parent
     for path in reversed(missing):
         path.mkdir(mode=mode, exist_ok=True)
     if not missing and not folder.is_dir():
@@ -73,10 +73,10 @@ def append_lines(path: Path, lines: bytes) -> int:
 def identify_file(descriptor: int) -> tuple[int, int] | None:
     """Return (device, inode), or None if closed. Detects a descriptor that the script has closed and reused."""
     try:
-        found = os.fstat(descriptor)
+        status = os.fstat(descriptor)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
 class KeptFile:

@@ -89,6 +89,7 @@ def read_stat(pid: int | str = "self") -> ProcessStat | None:
     fields = raw.rpartition(b")")[2].split()  # the command name may contain any bytes, including ")"
     if len(fields) < 50:
         return None  # the process is gone, or exited during the read
+    # fields[0] is field 3 in the manual page, the first after the command name.
     return ProcessStat(
         pid=int(raw.partition(b" ")[0]),
         state=fields[0].decode("ascii", "replace"),
@@ -119,8 +120,8 @@ def read_start_time(pid: int | str = "self") -> int:
 
 def is_alive(proc: Proc) -> bool:
     """Whether this process, and not a later one with its pid, is running."""
-    found = read_stat(proc.pid)
-    return found is not None and found.started == proc.started and found.alive
+    stat = read_stat(proc.pid)
+    return stat is not None and stat.started == proc.started and stat.alive
 
 
 def environ(pid: int) -> dict[bytes, bytes]:
@@ -138,7 +139,7 @@ def has_signal(pid: int, mask: str, number: int) -> bool:
 def children(pid: int) -> list[int]:
     """Return the direct children of all of the process's threads."""
     if not LISTS_CHILDREN:
-        return [one.pid for one in read_all_stats() if one.ppid == pid]
+        return [stat.pid for stat in read_all_stats() if stat.ppid == pid]
     try:
         tasks = os.listdir(PROC / str(pid) / "task")  # noqa: PTH208 - as above
     except OSError:
@@ -148,42 +149,42 @@ def children(pid: int) -> list[int]:
 
 def descendants(pid: int, without: Collection[int] = ()) -> list[int]:
     """Return all descendants of `pid`, including zombies, except the processes `without` and what is below them."""
-    found: list[int] = []
-    open_ends = [pid]
-    while open_ends:
-        below = [child for child in children(open_ends.pop()) if child not in without]
-        found += below
-        open_ends += below
-    return found
+    all_descendants: list[int] = []
+    unvisited = [pid]
+    while unvisited:
+        child_pids = [child for child in children(unvisited.pop()) if child not in without]
+        all_descendants += child_pids
+        unvisited += child_pids
+    return all_descendants
 
 
 def ancestors(pid: int) -> list[int]:
     """Return the current ancestors of `pid`, nearest first."""
-    found: list[int] = []
-    while (one := read_stat(pid)) is not None and one.ppid > 0 and one.ppid not in found:
-        pid = one.ppid
-        found.append(pid)
-    return found
+    lineage: list[int] = []
+    while (stat := read_stat(pid)) is not None and stat.ppid > 0 and stat.ppid not in lineage:
+        pid = stat.ppid
+        lineage.append(pid)
+    return lineage
 
 
 def describe(proc: Proc) -> str:
     """Describe a process for users: `process 123 (python train.py, state D)`."""
-    found = read_stat(proc.pid)
+    stat = read_stat(proc.pid)
     command = read_proc(proc.pid, "cmdline").rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace")
     if len(command) > _LONGEST_COMMAND:  # whole words only, because a part of a secret would not be redacted
         command = command[: _LONGEST_COMMAND + 1].rpartition(" ")[0] or command[:_LONGEST_COMMAND]
-    details = [part for part in (command, f"state {found.state}" if found is not None else "") if part]
+    details = [part for part in (command, f"state {stat.state}" if stat is not None else "") if part]
     return f"process {proc.pid}" + (f" ({', '.join(details)})" if details else "")
 
 
 def find_by_environment(name: bytes, patterns: "Sequence[tuple[bytes, bytes]]") -> list[Proc]:
     """Find live processes whose variable `name` matches one of the (prefix, suffix) pairs in `patterns`."""
-    found: list[Proc] = []
-    for before in read_all_stats():
-        value = environ(before.pid).get(name) if before.alive else None
+    matches: list[Proc] = []
+    for stat in read_all_stats():
+        value = environ(stat.pid).get(name) if stat.alive else None
         if value is not None and any(value.startswith(start) and value.endswith(end) for start, end in patterns):
-            found.append(before.proc)
-    return found
+            matches.append(stat.proc)
+    return matches
 
 
 def unix_start(started: int) -> float:
@@ -193,12 +194,12 @@ def unix_start(started: int) -> float:
 
 def sockets_of(pid: int) -> set[int]:
     """Return the inodes of the process's open sockets."""
-    found: set[int] = set()
+    inodes: set[int] = set()
     for path in list_or_empty(PROC / str(pid) / "fd"):
         with suppress(OSError):  # closed meanwhile
             if (target := str(path.readlink())).startswith("socket:["):
-                found.add(int(target[8:-1]))
-    return found
+                inodes.add(int(target[8:-1]))
+    return inodes
 
 
 def socket_table(name: str) -> list[list[str]]:

@@ -80,8 +80,8 @@ class StorageThread:
         self._waiting.put(None)
 
     def _run(self) -> None:
-        while (item := self._waiting.get()) is not None:
-            work, future = item
+        while (task := self._waiting.get()) is not None:
+            work, future = task
             self._running_since = time.monotonic()
             try:
                 result = work()

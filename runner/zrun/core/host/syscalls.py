@@ -97,6 +97,7 @@ def resize_for_mapping(handle: int, size: int) -> None:
 def check_room(handle: int, growth: int) -> bool:
     """Return whether an anonymous file grows on /dev/shm. Raises OSError if that would become more than half full."""
     space = os.fstatvfs(handle)
+    # A memfd's file system reports no blocks, and an anonymous file has no links.
     limited = bool(space.f_blocks) and growth > 0 and not os.fstat(handle).st_nlink
     if limited and growth > (space.f_bavail - space.f_blocks // 2) * space.f_frsize:
         raise OSError(errno.ENOSPC, f"{_SHM} would be more than half full")

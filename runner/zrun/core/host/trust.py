@@ -47,22 +47,24 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
     for _ in range(_MOST_STEPS):
         if not pending:
             return ""
-        place, is_last = pending.pop()
+        place, is_target = pending.pop()
         if place != place.parent:
             pending.append((place.parent, False))
         try:
-            found = place.lstat()
-            if stat.S_ISLNK(found.st_mode):
-                pending.append((place.parent / place.readlink(), is_last))
+            status = place.lstat()
+            if stat.S_ISLNK(status.st_mode):
+                pending.append((place.parent / place.readlink(), is_target))
         except OSError as error:
             if missing_ok and isinstance(error, FileNotFoundError):
                 continue
             return f"{place}: {error.strerror}"
-        leads_home = not is_last and place in homes
-        if not (leads_home or (not is_last and _is_unmapped(found.st_uid)) or _is_own(place, found)):
+
+        leads_home = not is_target and place in homes
+        if not (leads_home or (not is_target and _is_unmapped(status.st_uid)) or _is_own(place, status)):
             return f"{place} belongs to another user"
-        may_be_shared = not is_last and not exported and _is_temporary_folder(place, found)
-        if _is_open_to_others(found, trusts_group=leads_home) and not may_be_shared:
+
+        may_be_shared = not is_target and not exported and _is_temporary_folder(place, status)
+        if _is_open_to_others(status, trusts_group=leads_home) and not may_be_shared:
             return f"{place} is writable by other users"
     return f"{path} has too many links"
 
@@ -70,14 +72,14 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
 def why_not_private(folder: Path) -> str:
     """Return why a folder is not this user's alone, or "". Ask at each use of a temporary one."""
     try:
-        found = folder.lstat()
+        status = folder.lstat()
     except OSError as error:
         return f"{folder}: {error.strerror}"
-    if not stat.S_ISDIR(found.st_mode):
+    if not stat.S_ISDIR(status.st_mode):
         return f"{folder} is not a directory"
-    if not _is_own(folder, found) or not os.access(folder, os.X_OK):
+    if not _is_own(folder, status) or not os.access(folder, os.X_OK):
         return f"{folder} belongs to another user"
-    return f"{folder} is open to other users" if found.st_mode & 0o077 else ""
+    return f"{folder} is open to other users" if status.st_mode & 0o077 else ""
 
 
 def why_foreign(folder: Path) -> str:
@@ -117,9 +119,9 @@ def cache_folder(*, exported: bool = False) -> Path:
     """Return zrun's folder in the first cache directory that is trusted. Raises UntrustedError."""
     reasons = []
     for folder in _cache_folders():
-        if not (why := why_untrusted(folder, exported=exported, missing_ok=True)):
+        if not (reason := why_untrusted(folder, exported=exported, missing_ok=True)):
             return folder
-        reasons.append(why)
+        reasons.append(reason)
     raise UntrustedError(f"{reasons[0]}; set XDG_CACHE_HOME to a directory that only you can write to")
 
 
@@ -133,10 +135,10 @@ def make_temporary_folder(prefix: str) -> "tempfile.TemporaryDirectory[str]":
     """Create a folder in the first temporary directory that keeps it private, or else where Python would."""
     for place in temporary_places():
         with suppress(OSError):
-            made = tempfile.TemporaryDirectory(prefix=prefix, dir=place, ignore_cleanup_errors=True)
-            if not why_not_private(Path(made.name)):
-                return made
-            made.cleanup()
+            folder = tempfile.TemporaryDirectory(prefix=prefix, dir=place, ignore_cleanup_errors=True)
+            if not why_not_private(Path(folder.name)):
+                return folder
+            folder.cleanup()
     return tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True)
 
 
@@ -164,18 +166,19 @@ def _is_in_shared_folder(home: Path) -> bool:
     return True
 
 
-def _is_own(path: Path, found: os.stat_result) -> bool:
-    if found.st_uid in (os.geteuid(), 0):
+def _is_own(path: Path, status: os.stat_result) -> bool:
+    """Whether the owner is this user, root, or the user to which the file system maps this one."""
+    if status.st_uid in (os.geteuid(), 0):
         return True
-    folder = path if stat.S_ISDIR(found.st_mode) else path.parent
-    return found.st_uid == _owner_of_new_files(folder, found.st_dev)
+    folder = path if stat.S_ISDIR(status.st_mode) else path.parent
+    return status.st_uid == _owner_of_new_files(folder, status.st_dev)
 
 
 def _owner_of_new_files(folder: Path, device: int) -> int | None:
     """Return the owner that this user's files get on a file system, or None if none can be created in `folder`."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as probe:
-        made = os.fstat(probe.fileno())
-        return made.st_uid if made.st_dev == device else None
+        status = os.fstat(probe.fileno())
+        return status.st_uid if status.st_dev == device else None
     return None
 
 
@@ -185,16 +188,16 @@ def _is_unmapped(uid: int) -> bool:
     return bool(ranges) and not any(first <= uid < first + count for first, _, count in ranges)
 
 
-def _is_temporary_folder(place: Path, found: os.stat_result) -> bool:
+def _is_temporary_folder(place: Path, status: os.stat_result) -> bool:
     """Whether a shared folder is meant for private files. Kubernetes mounts its volumes without the sticky bit."""
-    return bool(found.st_mode & stat.S_ISVTX) or (found.st_uid == 0 and os.path.ismount(place))
+    return bool(status.st_mode & stat.S_ISVTX) or (status.st_uid == 0 and os.path.ismount(place))
 
 
-def _is_open_to_others(found: os.stat_result, *, trusts_group: bool) -> bool:
-    if stat.S_ISLNK(found.st_mode):  # its mode means nothing
+def _is_open_to_others(status: os.stat_result, *, trusts_group: bool) -> bool:
+    if stat.S_ISLNK(status.st_mode):  # its mode means nothing
         return False
-    is_open_to_group = bool(found.st_mode & stat.S_IWGRP) and not (trusts_group or _is_private_group(found.st_gid))
-    return is_open_to_group or bool(found.st_mode & stat.S_IWOTH)
+    is_open_to_group = bool(status.st_mode & stat.S_IWGRP) and not (trusts_group or _is_private_group(status.st_gid))
+    return is_open_to_group or bool(status.st_mode & stat.S_IWOTH)
 
 
 def _is_private_group(gid: int) -> bool:

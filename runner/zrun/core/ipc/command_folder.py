@@ -139,10 +139,19 @@ class Launch:
 
 
 class CommandFolder:
-    """Each fact is a small file, so that any process below the host can read and add facts, also after an exec.
+    """The state that a command's processes share.
 
-    A takeover process is listed for as long as its job runs. Whoever gets a signal that should stop the job calls
-    `relay`. If the job is stopped or preempted, its takeover process calls `end`, and the host then ends the command.
+    Each fact is a small file, so that any process below the host can read and add facts, also after an exec:
+
+        context.json    the CommandContext
+        running/        an entry for each takeover process, which counts while that process is alive
+        KIND.notes      a JSON list, to which `note` appends
+        dispatched      the process that `expect_dispatch` has announced
+        signal-N-PID    signal N has been passed to that takeover process
+        ended           the exit status with which the command is to end
+
+    Whoever gets a signal that should stop the job calls `relay`. If the job is stopped or preempted, its takeover
+    process calls `end`, and the host then ends the command.
     """
 
     def __init__(self, path: Path) -> None:
@@ -157,8 +166,8 @@ class CommandFolder:
         path = env.get(env.COMMAND_DIR)
         if not (path and os.path.lexists(path)):
             return None
-        if why := trust.why_not_private(Path(path)):
-            _report_untrusted(why)
+        if reason := trust.why_not_private(Path(path)):
+            _report_untrusted(reason)
             return None
         return cls(Path(path)) if Path(path, "context.json").exists() else None
 
@@ -200,6 +209,7 @@ class CommandFolder:
         return is_expected
 
     def register(self, pid: int) -> None:
+        """List a takeover process as running."""
         if stat := procfs.read_stat(pid):
             (self.path / "running" / f"{pid}-{stat.started}").touch()
 
@@ -229,7 +239,10 @@ class CommandFolder:
         return int(status) if status else None
 
     def _claim(self, name: str, *, repeats: bool) -> bool:
-        """Return whether the caller is the first to act. It takes no lock, because signal handlers call it."""
+        """Return whether the caller is the first to act. It takes no lock, because signal handlers call it.
+
+        With `repeats`, the claim can be won again after _SAME_INTERRUPT_S, as for a second Ctrl-C.
+        """
         marker = self.path / name
         try:
             marker.touch(exist_ok=False)

@@ -21,6 +21,7 @@ PAUSE: Final = b"p"
 RESUME: Final = b"r"
 _HEADER: Final = struct.Struct("<IIIBI")
 _CREDENTIALS: Final = struct.Struct("iII")
+"""The pid, uid and gid that SO_PEERCRED returns."""
 
 
 class Channel(StrEnum):
@@ -43,7 +44,7 @@ class Source:
 
 
 def encode_frame(source: Source, data: bytes) -> bytes:
-    """`data` may contain step markers. It is empty when the stream is opened and when it is closed."""
+    """Frame a piece of output, which may contain step markers. Empty `data` opens or closes the stream."""
     return _HEADER.pack(source.attempt, source.rank, source.local_rank, source.stream, len(data)) + data
 
 
@@ -60,6 +61,7 @@ def take_frames(buffer: bytearray) -> Iterator[tuple[Source, bytes]]:
 
 
 def address(name: str) -> str:
+    """Return the address of an abstract socket, which starts with a NUL byte and has no file."""
     return f"\0{name}"
 
 

@@ -17,7 +17,7 @@ from zrun.core import env
 from zrun.core.ipc import console
 
 MOST: Final = 200
-"""One message can carry 253."""
+"""The largest number of descriptors on offer. They are sent in one message, for which Linux allows 253."""
 _ANSWERS_S: Final = 10.0
 
 

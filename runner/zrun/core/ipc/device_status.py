@@ -1,4 +1,9 @@
-"""How far a rank's accelerator has got, as opposed to what its host has enqueued. Times are time.monotonic()."""
+"""How far a rank's accelerator has got, as opposed to what its host has enqueued.
+
+A GPU runs behind the Python code that feeds it, so the host's position does not show where a job is stuck. The rank
+therefore queues events, its *markers*, and polls them while the host makes no progress. It writes the result to the
+heartbeat block as a DeviceStatus, which the agent reads. All times are time.monotonic().
+"""
 
 import struct
 from typing import Final, NamedTuple
@@ -40,7 +45,10 @@ class DeviceStatus(NamedTuple):
         return any(position.pending for position in self.positions)
 
     def is_stalled(self, beat_at: float) -> bool:
-        """`beat_at` is when the rank's interpreter last ran, so a monitor that is blocked in the driver counts too.
+        """Whether the same event has been pending for so long that the device seems stuck.
+
+        The wait is measured up to `beat_at`, when the rank's interpreter last ran. So it keeps growing even if the
+        thread that polls is blocked in the driver.
 
         A device that keeps advancing without collectives may just have a deep queue, as in batch inference. The longer
         it has done so, the longer an event must be pending.

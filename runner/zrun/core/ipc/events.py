@@ -236,7 +236,7 @@ def has_spawned_group() -> bool:
 
 
 class RankEventWriter:
-    """Used inside a rank; never raises into user code once it is open."""
+    """Appends a rank's events and wakes its agent. Once it is open, it never raises into the user's code."""
 
     def __init__(self, path: Path, wake: Path | None = None) -> None:
         self.path = path
@@ -299,6 +299,6 @@ class RankEventReader:
                 data = file.read()
         except FileNotFoundError:
             return []
-        whole = data[: data.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        return [encodable(note) for note in parse_objects(whole.splitlines())]
+        complete_lines = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete_lines)
+        return [encodable(event) for event in parse_objects(complete_lines.splitlines())]

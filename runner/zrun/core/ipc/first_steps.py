@@ -33,11 +33,11 @@ all optimized parameters, such as "float32", or None if they differ.
 
 def merge_measurements(measurements: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the measurement with the highest peak, combined with the slowest step time, or {} if there are none."""
-    known = [one for one in measurements if one]
+    known = [measurement for measurement in measurements if measurement]
     if not known:
         return {}
-    highest = max(known, key=lambda one: _number(one.get("peak_bytes")))
-    slowest = max(_number(one.get("step_s")) for one in known)
+    highest = max(known, key=lambda measurement: _number(measurement.get("peak_bytes")))
+    slowest = max(_number(measurement.get("step_s")) for measurement in known)
     return {name: highest.get(name) for name in FIELDS} | {"step_s": slowest}
 
 

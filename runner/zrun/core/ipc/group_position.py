@@ -1,4 +1,9 @@
-"""A rank's position in a process group, which is its newest collective there and its oldest unfinished one."""
+"""A rank's position in a process group, which is its newest collective there and its oldest unfinished one.
+
+All ranks of a group must enter the same collectives in the same order, so comparing their positions shows who waits for
+whom in a hang. The agent derives the positions from the collectives in each heartbeat block, and reports them to the
+coordinator.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -51,7 +56,11 @@ class GroupPosition:
         return self.oldest or self
 
     def pack(self) -> list[int]:
-        """For the wire: five numbers, then the five of `oldest`, or on a device `op_since` and any earlier sizes."""
+        """Encode the position for the wire, as five numbers and an optional tail.
+
+        The fifth number is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. On a device, the
+        tail is `op_since` and any earlier sizes. On the host, it is the five numbers of `oldest`.
+        """
         inside = 2 if self.inside and self.blocking else int(self.inside)
         earlier = [_SIZES_FOLLOW, *self.earlier_bytes] if self.earlier_bytes else []
         more = [self.op_since, *earlier] if self.on_device else self.oldest.pack() if self.oldest else []
@@ -61,15 +70,15 @@ class GroupPosition:
     def unpack(cls, packed: Any) -> "GroupPosition":
         """Raises ValueError for malformed input."""
         try:
-            group, sequence, op, size, inside, *more = map(int, packed)
+            group, sequence, op, size, inside, *tail = map(int, packed)
         except (TypeError, ValueError) as error:
             raise ValueError(f"invalid group position: {packed!r}") from error
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
         position = cls(group, sequence, OPS[op], size, bool(inside), inside > 1)
-        if len(more) == 1 or more[1:2] == [_SIZES_FOLLOW]:
-            return replace(position, on_device=True, op_since=more[0], earlier_bytes=tuple(more[2:]))
-        return replace(position, oldest=cls.unpack(more[:5])) if more else position
+        if len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]:
+            return replace(position, on_device=True, op_since=tail[0], earlier_bytes=tuple(tail[2:]))
+        return replace(position, oldest=cls.unpack(tail[:5])) if tail else position
 
 
 def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> dict[int, GroupPosition]:
@@ -84,10 +93,12 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         inside = record.sequence > last_left
         blocking = inside and record.blocking
         position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, inside, blocking)
+
         if not record.left_at and record.op not in POINT_TO_POINT:
             oldest.setdefault(record.group, replace(position, inside=True))
         if oldest.get(record.group, position) != position:
             position = replace(position, oldest=oldest[record.group])
+
         positions.pop(record.group, None)  # so that the newest comes last
         positions[record.group] = position
     return positions
@@ -96,10 +107,10 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
 def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) -> GroupPosition:
     """Return a device's position, with the sizes that the host's `records` have of the same operation before it."""
     op = OPS[at.op]
-    sizes = {one.group_sequence: one.bytes for one in records if (one.group, one.op) == (at.group, op)}
-    before = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
+    sizes = {record.group_sequence: record.bytes for record in records if (record.group, record.op) == (at.group, op)}
+    earlier_sequences = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
     position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
-    return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in before))
+    return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))
 
 
 def collective_key(group: int, sequence: int) -> str:

@@ -1,4 +1,7 @@
-"""The side of a coordinator or an agent in the protocol of guests.py."""
+"""Lets a command's coordinator or agent serve the launches below that command, as its *guests*.
+
+A launch then needs no coordinator and agent of its own. This is the server's side of the protocol in guests.py.
+"""
 
 import asyncio
 import os
@@ -30,6 +33,7 @@ class Guest:
     _end: Callable[[], object] | None = None
 
     def on_dismissal(self, end: Callable[[], object]) -> None:
+        """Call `end` when the guest is dismissed, or at once if that has already happened."""
         self._end = end
         if self._is_dismissed:
             end()
@@ -79,12 +83,15 @@ class GuestServer:
             task.add_done_callback(self._tasks.discard)
 
     async def _receive(self, connection: socket.socket) -> None:
+        """Handle one connection: read the guest's offer, serve it, and send the exit code."""
         with connection, suppress(OSError):  # the takeover process has gone
             if not console.is_same_user(connection):
                 return
+
             connection.settimeout(guests.TIMEOUT_S)
             message, (log,) = await asyncio.to_thread(guests.receive, connection)
             offer = guests.Offer(**message)
+
             stream = os.fdopen(log, "a", encoding="utf-8", errors="backslashreplace")
             try:
                 guest = Guest(RunFolder(Path(offer.run_dir)), offer.port, stream, connection)
@@ -95,6 +102,7 @@ class GuestServer:
             guests.send(connection, {"do": guests.EXIT, "code": code})
 
     async def _host(self, guest: Guest) -> int:
+        """Run `serve` for the guest and return its exit code. The guest is dismissed if its connection ends."""
         loop = asyncio.get_running_loop()
         descriptor = guest.connection.fileno()
 
@@ -102,6 +110,7 @@ class GuestServer:
             loop.remove_reader(descriptor)
             guest.dismiss()
 
+        # Nothing is sent after the offer, so the socket becomes readable only when the other side shuts it down.
         loop.add_reader(descriptor, hung_up)
         self._guests.add(guest)
         try:

@@ -49,7 +49,10 @@ def address(command: RunFolder, program: str) -> str:
 
 
 def connect(command: RunFolder, program: str) -> socket.socket:
-    """Raises OSError unless the program runs as this user, and sees the same files and processes as the caller."""
+    """Connect to the command's coordinator or agent.
+
+    Raises OSError unless the program runs as this user, and sees the same files and processes as the caller.
+    """
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.settimeout(TIMEOUT_S)
@@ -68,7 +71,7 @@ def _shares_namespaces(pid: int) -> bool:
 
 
 def send(connection: socket.socket, message: dict[str, Any], descriptors: Sequence[int] = ()) -> None:
-    """Raises OSError."""
+    """Send the message's length with the descriptors attached, and then its JSON. Raises OSError."""
     data = json.dumps(message).encode()
     socket.send_fds(connection, [_LENGTH.pack(len(data))], descriptors)
     connection.sendall(data)

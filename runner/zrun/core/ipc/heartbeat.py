@@ -3,6 +3,9 @@
 The agent creates the file before the rank starts, reads it at any time, and writes requests to its control block (the
 ORDER fields). Offsets are in bytes and numbers are little-endian. Each number is aligned and written by one store, so
 it is never torn. Readers must tolerate seeing different fields from slightly different moments.
+
+A record of several numbers has a *lock*, a counter that is odd while the record is being written. A reader discards
+what it has read if the counter was odd, or has changed meanwhile. The *ring* holds the rank's latest collectives.
 """
 
 import struct

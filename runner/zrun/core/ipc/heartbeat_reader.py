@@ -112,15 +112,18 @@ class HeartbeatReader:
         return float(d.F64.unpack_from(self._map, at)[0])
 
     def read(self) -> HeartbeatState:
-        m = self._map
-        _, _, rank, attempt, pid, _, _ = d.HEADER.unpack_from(m)
-        epoch, ordinal, digest = d.BATCH.unpack_from(m, d.BATCH_AT)
+        block = self._map
+        _, _, rank, attempt, pid, _, _ = d.HEADER.unpack_from(block)
+        epoch, ordinal, digest = d.BATCH.unpack_from(block, d.BATCH_AT)
+
         done = self._u64(d.COLL_DONE)  # before the sequence: a collective in between then counts as entered
         entered = self._u64(d.COLL_SEQ)
         newest_slot = d.RING_AT + (entered % d.RING_SLOTS) * d.SLOT_SIZE
-        op = m[d.COLL_OP]
-        phase = m[d.PHASE]
-        name = bytes(m[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN])
+
+        op = block[d.COLL_OP]
+        phase = block[d.PHASE]
+        name = bytes(block[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN])
+
         return HeartbeatState(
             rank=rank,
             attempt=attempt,
@@ -157,15 +160,15 @@ class HeartbeatReader:
             account=unpack_accounts(self._steady(d.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
             meetings=MeetingPosition(
-                self._u64(d.MEETINGS_COMPLETED), self._u32(d.MEETING_CHANNEL), bool(m[d.COLL_IN_BACKGROUND])
+                self._u64(d.MEETINGS_COMPLETED), self._u32(d.MEETING_CHANNEL), bool(block[d.COLL_IN_BACKGROUND])
             ),
         )
 
     def _steady(self, at: int, size: int) -> bytes:
-        """Read again if the rank has written meanwhile. It does so at most a few times per step."""
-        first = self._map[at : at + size]
-        second = self._map[at : at + size]
-        return first if first == second else self._map[at : at + size]
+        """Read a record that has no lock, and again if it changes. It is written at most a few times per step."""
+        first_copy = self._map[at : at + size]
+        second_copy = self._map[at : at + size]
+        return first_copy if first_copy == second_copy else self._map[at : at + size]
 
     def _loader(self) -> LoaderInfo | None:
         raw = self._steady(d.SLOWEST_LOADER, LOADER.size)
@@ -180,6 +183,7 @@ class HeartbeatReader:
         return memory if memory.limit else None
 
     def _metrics(self) -> dict[str, Any]:
+        """Return the rank's metrics, or none if it is just writing them."""
         lock = self._u32(d.METRICS_LOCK)
         size = self._u32(d.METRICS_LEN)
         if not size or lock & 1 or size > d.METRICS_MAX:
@@ -188,7 +192,7 @@ class HeartbeatReader:
         return parse_object(raw) if self._u32(d.METRICS_LOCK) == lock else {}
 
     def _device_status(self) -> DeviceStatus | None:
-        """None unless the device was sampled since the host last moved."""
+        """Return the device's status, or None unless it was sampled since the host last moved."""
         lock = self._u64(d.DEVICE_LOCK)
         if not lock or lock & 1:
             return None
@@ -199,14 +203,14 @@ class HeartbeatReader:
     def ring(self) -> list[CollectiveRecord]:
         """The last collectives, oldest first, after the oldest unfinished ones that the ring has lost."""
         lost = self._records(d.OLDEST_AT, d.OLDEST_SLOTS, after=self._u64(d.COLL_DONE))
-        return sorted([*lost, *self._records(d.RING_AT, d.RING_SLOTS, after=0)], key=lambda r: r.sequence)
+        return sorted([*lost, *self._records(d.RING_AT, d.RING_SLOTS, after=0)], key=lambda record: record.sequence)
 
     def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
         for at in range(start, start + slots * d.SLOT_SIZE, d.SLOT_SIZE):
-            seq, size, entered, left, of_group, group, op, blocking, module, step = d.RING.unpack_from(self._map, at)
+            seq, size, entered, left, group_seq, group, op, blocking, module, step = d.RING.unpack_from(self._map, at)
             if seq > after:
                 name = d.OPS[op] if op < len(d.OPS) else "other"
-                yield CollectiveRecord(seq, name, group, size, entered, left, step, of_group, bool(blocking), module)
+                yield CollectiveRecord(seq, name, group, size, entered, left, step, group_seq, bool(blocking), module)
 
     def request_flight_dump(self) -> None:
         """Ask the rank to dump torch's flight recorder."""
@@ -227,7 +231,7 @@ class HeartbeatReader:
         self._map[d.MEMORY_WANTED + use] = wanted
 
     def delay_snapshots(self, until: float) -> None:
-        """`until` is a monotonic time, so the request lapses if the agent stalls."""
+        """Hold back periodic snapshots until this monotonic time. The request lapses by itself if the agent stalls."""
         self._map[d.MIRROR_BUSY_UNTIL : d.MIRROR_BUSY_UNTIL + d.F64.size] = d.F64.pack(until)
 
     def write_order(
@@ -241,11 +245,14 @@ class HeartbeatReader:
         signal: int = 0,
     ) -> None:
         """Overwrite the control block. The rank reads it at the start of its next step."""
+        # An odd lock tells the rank that a write is under way.
         lock = self._u64(d.ORDER_AT) | 1
         d.U64.pack_into(self._map, d.ORDER_AT, lock)
+
         encoded = why.encode("utf-8", "replace")[: d.ORDER_REASON_SIZE - 1]
         self._map[d.ORDER_REASON_AT : d.ORDER_REASON_AT + d.ORDER_REASON_SIZE] = encoded.ljust(
             d.ORDER_REASON_SIZE, b"\0"
         )
+
         d.ORDER.pack_into(self._map, d.ORDER_AT, lock, kind, signal, sequence, step, confirmed, deadline)
         d.U64.pack_into(self._map, d.ORDER_AT, lock + 1)

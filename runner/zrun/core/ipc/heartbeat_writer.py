@@ -46,16 +46,25 @@ def _bits(flags: int) -> frozenset[int]:
 
 
 class HeartbeatWriter:
-    """Maps an existing heartbeat. Raises OSError or ValueError if it is not one."""
+    """Publishes one rank's progress in the block that its agent has created. heartbeat.py explains each field.
+
+    The methods store directly into shared memory, so the agent can read the last state even of a rank that is stuck or
+    dead. A counter that announces a change, such as PROGRESS or COLL_SEQ, is written after the fields that describe it.
+
+    The constructor raises OSError or ValueError if `path` is not a heartbeat block.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         with path.open("r+b") as file:
             self._map = mmap.mmap(file.fileno(), d.SIZE)
-        magic, version, self.rank, self.attempt, _, _, made = d.HEADER.unpack_from(self._map)
+        magic, version, self.rank, self.attempt, _, _, made_at = d.HEADER.unpack_from(self._map)
         if magic != d.MAGIC or version != d.VERSION:
             raise ValueError(f"{path} is not a heartbeat of version {d.VERSION}")
-        d.HEADER.pack_into(self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made)
+        d.HEADER.pack_into(
+            self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made_at
+        )
+
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time = TimeKeeper(self._map, self.rank)
@@ -63,6 +72,7 @@ class HeartbeatWriter:
         """The number of the sharded module that the next collectives serve, or 0."""
         self.phase = self._read_phase()
         """The current phase, and its own name or ""."""
+
         self._progress = 0
         self._meetings = 0
         self._meeting_thread = threading.get_ident()
@@ -122,15 +132,15 @@ class HeartbeatWriter:
         self._map[d.STAGED_BYTES : d.STAGED_BYTES + d.U64.size] = d.U64.pack(size)
 
     def put_gpu_memory(self, memory: d.GpuMemory) -> None:
-        for place, size in enumerate(memory):
-            at = d.GPU_MEMORY + place * d.U64.size
+        for index, size in enumerate(memory):
+            at = d.GPU_MEMORY + index * d.U64.size
             self._map[at : at + d.U64.size] = d.U64.pack(size)
 
     def put_state_bytes(self, size: int) -> None:
         self._map[d.STATE_BYTES : d.STATE_BYTES + d.U64.size] = d.U64.pack(size)
 
     def put_device_wait(self, share: float | None) -> None:
-        """None says that the rank waits on its device, but that the share is unknown."""
+        """Publish the share of a step in which the device waits for other ranks. None means that it is unknown."""
         self._map[d.DEVICE_WAIT : d.DEVICE_WAIT + d.F64.size] = d.F64.pack(-1.0 if share is None else 1.0 + share)
         if share is None:
             self.time.forget_device_wait()
@@ -146,7 +156,7 @@ class HeartbeatWriter:
         return float(max(d.F64.unpack_from(self._map, at)[0] for at in (d.PROGRESS_AT, d.COLL_ENTERED_AT)))
 
     def put_device_status(self, status: DeviceStatus | None) -> None:
-        """None withdraws the previous one."""
+        """Publish the device's status. None withdraws the previous one, by leaving the lock odd."""
         raw = status.pack() if status is not None else b""
         lock = d.U64.unpack_from(self._map, d.DEVICE_LOCK)[0] | 1
         d.U64.pack_into(self._map, d.DEVICE_LOCK, lock)
@@ -166,7 +176,7 @@ class HeartbeatWriter:
         d.U64.pack_into(self._map, d.PROGRESS, self._progress)
 
     def enter_phase(self, phase: d.Phase, name: str = "") -> None:
-        """`name` is for Phase.OWN; cut to 32 bytes."""
+        """Record the start of a phase. `name` is for Phase.OWN, and is cut to 32 bytes."""
         raw = name.encode()[: d.PHASE_NAME_LEN].ljust(d.PHASE_NAME_LEN, b"\0")
         self._map[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN] = raw
         d.F64.pack_into(self._map, d.PHASE_AT, time.monotonic())
@@ -192,7 +202,7 @@ class HeartbeatWriter:
         self.copied(-1, 0)
 
     def begin_step(self, step: int, batch: BatchId | None) -> None:
-        """`step` counts from 1."""
+        """Record the start of a step, which counts from 1, and its batch if that is known."""
         if batch is not None:
             d.BATCH.pack_into(self._map, d.BATCH_AT, batch.epoch, batch.ordinal, batch.digest)
         d.U64.pack_into(self._map, d.STEP, step)
@@ -241,13 +251,15 @@ class HeartbeatWriter:
         """Record arrival at a collective; returns its sequence number in this rank, counted from 1."""
         self._coll_seq = sequence = self._coll_seq + 1
         now = time.monotonic()
-        of_group = self._group_seqs.get(group, 0) + (op not in _PAIRED)
-        self._group_seqs[group] = of_group
+        group_seq = self._group_seqs.get(group, 0) + (op not in _PAIRED)
+        self._group_seqs[group] = group_seq
+
         slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
-        record = d.RING.pack(sequence, size, now, 0.0, of_group, group, op, blocking, self.module, self.step())
+        record = d.RING.pack(sequence, size, now, 0.0, group_seq, group, op, blocking, self.module, self.step())
         self._map[slot : slot + d.RING.size] = record
         self._unfinished[sequence] = record
-        d.U64.pack_into(self._map, d.COLL_GROUP_SEQ, of_group)
+
+        d.U64.pack_into(self._map, d.COLL_GROUP_SEQ, group_seq)
         d.U64.pack_into(self._map, d.COLL_BYTES, size)
         d.U32.pack_into(self._map, d.COLL_GROUP, group)
         d.U8.pack_into(self._map, d.COLL_OP, op)
@@ -262,6 +274,7 @@ class HeartbeatWriter:
         self._coll_seq = 0
         self._group_seqs.clear()
         self._unfinished.clear()
+        # Clear the newest collective, the ring, and the slots of the oldest unfinished collectives.
         for start, end in ((d.COLL_SEQ, d.METRICS_LOCK), (d.RING_AT, d.DEVICE_LOCK), (d.OLDEST_AT, d.SIZE)):
             self._map[start:end] = bytes(end - start)
 
@@ -291,7 +304,7 @@ class HeartbeatWriter:
         return sequence > self._coll_seq - d.RING_SLOTS
 
     def collective(self) -> str | None:
-        """`all_reduce #17` while inside one."""
+        """Return a name such as `all_reduce #17` while the rank is inside a collective."""
         sequence = int(d.U64.unpack_from(self._map, d.COLL_SEQ)[0])
         if sequence == d.U64.unpack_from(self._map, d.COLL_DONE)[0]:
             return None

@@ -1,4 +1,9 @@
-"""The faults that a drill injects, passed to each rank as JSON in its environment, and the files that record them."""
+"""The faults that `zrun drill` injects, and the files that record them.
+
+A drill runs a job twice, undisturbed and with faults, and compares the *traces* that the ranks write at each step. Each
+rank gets a `Drill` as JSON in its environment. A fault leaves a file when it fires, so that it does not fire again
+after the restart.
+"""
 
 import json
 import time
@@ -48,7 +53,7 @@ class Drill:
     def from_json(cls, text: str) -> "Drill":
         """Raises ValueError, KeyError or TypeError for malformed input."""
         value: dict[str, Any] = json.loads(text)
-        return cls(**value | {"faults": tuple(InjectedFault(**one) for one in value["faults"])})
+        return cls(**value | {"faults": tuple(InjectedFault(**fault) for fault in value["faults"])})
 
     @property
     def traces(self) -> Path:

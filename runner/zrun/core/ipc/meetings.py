@@ -1,11 +1,14 @@
-"""Tells the watchdog when a rank waits in a meeting: one of zrun's own exchanges among all ranks."""
+"""Tells the watchdog when a rank waits in a meeting: one of zrun's own exchanges among all ranks.
+
+These exchanges are not recorded as collectives, so a rank that waits in one would otherwise look stuck by itself.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 observers: Final[list[Callable[[int], AbstractContextManager[None]]]] = []
-"""Each surrounds every meeting on the training thread, and is given its channel. The rank's context adds one."""
+"""The context managers to enter around each meeting on the training thread. The rank's context adds one."""
 
 
 class MeetingPosition(NamedTuple):
@@ -13,14 +16,17 @@ class MeetingPosition(NamedTuple):
 
     completed: int = 0
     channel: int = 0
-    """That of the meeting which it is in, or 0."""
+    """The channel of the meeting that the rank is in, or 0."""
     collective_in_background: bool = False
     """Its newest collective runs on the host, for another thread than the one that attends the meetings."""
 
 
 @contextmanager
 def meeting(channel: int = 0) -> Iterator[None]:
-    """With a `channel`, no rank completes the meeting before all have entered it. Only such meetings are counted."""
+    """Mark the block as a meeting.
+
+    Pass a `channel` if no rank can complete the meeting before all have entered it. Only such meetings are counted.
+    """
     with ExitStack() as stack:
         for observer in observers:
             stack.enter_context(observer(channel))

@@ -72,9 +72,9 @@ class Peers:
     @classmethod
     def from_json(cls, text: str) -> "Peers":
         """An empty string gives no peers."""
-        given: dict[str, Any] = json.loads(text) if text else {"key": "", "nodes": []}
-        nodes = [(str(address), int(port)) for address, port in given["nodes"]]
-        return cls(given["key"], nodes, tuple(given.get("siblings", ())), tuple(given.get("sibling_ranks", ())))
+        fields: dict[str, Any] = json.loads(text) if text else {"key": "", "nodes": []}
+        nodes = [(str(address), int(port)) for address, port in fields["nodes"]]
+        return cls(fields["key"], nodes, tuple(fields.get("siblings", ())), tuple(fields.get("sibling_ranks", ())))
 
 
 def key_for(attempt_key: str) -> str:
@@ -113,7 +113,10 @@ class MessageCodec:
 
 
 class PeerMemory:
-    """One connection, on which threads take turns. Every method raises OSError."""
+    """A connection to another node's agent, for listing and reading its snapshots.
+
+    Threads share it, and take turns for one request and its answer. Every method may raise OSError.
+    """
 
     def __init__(self, address: str, port: int, key: str, timeout_s: float = _TIMEOUT_S) -> None:
         self._where = f"{address}:{port}"
@@ -127,12 +130,12 @@ class PeerMemory:
             raise
 
     def _greet(self, key: str) -> MessageCodec:
-        magic, theirs = HELLO.unpack(self._take(HELLO.size))
+        magic, peer_nonce = HELLO.unpack(self._take(HELLO.size))
         if magic != MAGIC:
             raise PeerMemoryError(f"{self._where} is not a zrun agent")
-        ours = secrets.token_bytes(16)
-        self._socket.sendall(CALL.pack(bytes.fromhex(key_id(key)), ours))
-        return MessageCodec(key, theirs + ours)
+        own_nonce = secrets.token_bytes(16)
+        self._socket.sendall(CALL.pack(bytes.fromhex(key_id(key)), own_nonce))
+        return MessageCodec(key, peer_nonce + own_nonce)
 
     def close(self) -> None:
         with contextlib.suppress(OSError):
@@ -180,16 +183,16 @@ class PeerMemory:
         return answer
 
     def _take(self, count: int) -> bytes:
-        taken = bytearray(count)
-        self._fill(memoryview(taken))
-        return bytes(taken)
+        buffer = bytearray(count)
+        self._fill(memoryview(buffer))
+        return bytes(buffer)
 
     def _fill(self, view: memoryview) -> None:
         while len(view):
-            got = self._socket.recv_into(view)
-            if not got:
+            count = self._socket.recv_into(view)
+            if not count:
                 raise PeerMemoryError(f"{self._where} closed the connection")
-            view = view[got:]
+            view = view[count:]
 
 
 class PeerFile:

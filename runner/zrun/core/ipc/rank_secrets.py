@@ -1,4 +1,8 @@
-"""The job's declared secrets in a rank, which keeps them out of the script's state when it saves that."""
+"""Keeps the job's declared secrets out of snapshots and checkpoints.
+
+A string in the script's state may contain one, such as a URL with a token. A rank replaces the value with a reference
+when it saves the string, and puts the current value back when it loads it (see core/strings/secret_references.py).
+"""
 
 from functools import cache
 from typing import Final
@@ -13,7 +17,7 @@ _SHORTEST_IN_STATE: Final = 8
 
 @cache
 def declared_secrets() -> dict[str, str]:
-    """Return their values by name."""
+    """Return the values of the variables that the job lists under `secrets`, by name."""
     return env.select(RankSettings.from_json(env.get(env.SETTINGS)).secrets)
 
 
@@ -24,5 +28,5 @@ def hide_in_state(text: str) -> str:
 
 
 def reveal_in_state(text: str) -> str:
-    """Put in the values that the secrets have now. The job need not declare them any more."""
+    """Replace each reference with the secret's current value, even if the job no longer declares it."""
     return reveal(text, env.snapshot() | declared_secrets()) if has_reference(text) else text

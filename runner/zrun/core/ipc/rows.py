@@ -1,4 +1,8 @@
-"""The 64-byte status row that an agent reports per rank. The coordinator stores rows without parsing them."""
+"""The 64-byte status row that an agent reports per rank. The coordinator stores rows without parsing them.
+
+An agent reports every rank about once a second, so the rows must be cheap even for thousands of ranks. `RankRow` is the
+decoded form. `count_completed` and `worst` answer frequent questions from the bytes directly.
+"""
 
 import struct
 from dataclasses import dataclass
@@ -50,7 +54,11 @@ _FINISHED, _STEPPING, _DONE = int(RowFlag.FINISHED), int(RowFlag.STEPPING), int(
 
 @dataclass(frozen=True, slots=True)
 class RankRow:
-    """Ages in seconds when reported; `cpu` is cores used since the last report; `state` is R S D T Z or ?."""
+    """One rank's status at the time of a report.
+
+    `cpu` is the number of cores used since the last report. `state` is the process state of /proc (R, S, D, T or Z), or
+    `?`. T means that the process is stopped.
+    """
 
     rank: int
     pid: int
@@ -81,7 +89,7 @@ class RankRow:
         return RowFlag.FINISHED in self.flags or self.phase is Phase.DONE
 
     def pack(self) -> bytes:
-        """64 bytes. For a stopped rank `cpu` carries minus the seconds it has been stopped."""
+        """Encode the row. A stopped rank uses no CPU, so that field carries its `stopped_s`, negated."""
         batch = self.batch or BatchId(0, 0, 0)
         return ROW.pack(
             self.rank,
@@ -129,6 +137,7 @@ class RankRow:
         ) = ROW.unpack(row)
         if op >= len(OPS):
             raise ValueError(f"unknown collective {op}")
+
         letter = state.decode("ascii", "replace")
         return cls(
             rank=rank,
@@ -169,6 +178,7 @@ def count_completed(block: bytes) -> tuple[int, int]:
     """
     if len(block) % ROW.size:
         return 0, 0
+
     least = None
     ranks = 0
     for row in ROW.iter_unpack(block):

@@ -7,7 +7,10 @@ from zrun.core.interpreters import own_command
 
 
 def start_shim(arguments: Sequence[str], control: int, beats: int, log: int) -> "subprocess.Popen[bytes]":
-    """The descriptors are the shim's ends of its socket and its pipe for keepalives, and its log. Raises OSError."""
+    """Start a shim in a session of its own. Raises OSError.
+
+    The descriptors are the shim's ends of its `control` socket and of the pipe for keepalives (`beats`), and its `log`.
+    """
     return subprocess.Popen(
         [*own_command("zrun.agent.shim.main"), *arguments, "--control", str(control), "--beats", str(beats)],
         pass_fds=(control, beats),

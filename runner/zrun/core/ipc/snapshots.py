@@ -1,6 +1,10 @@
 """Names, locates and validates the anonymous files that hold snapshots.
 
-The node's shim creates them and keeps them open. Other processes of the same user open them through /proc.
+A snapshot must outlive its rank. So the node's shim creates these files and keeps them open, and other processes of the
+same user open them through /proc.
+
+Each rank has two files, its *slots*. A slot holds the tensors, then a JSON header, and last the *seal*, which has the
+header's checksum. A slot without a valid seal is incomplete. A *mirror* is a copy of a slot on another node.
 """
 
 import fcntl
@@ -26,7 +30,7 @@ _LINK: Final = re.compile(r"/(?:.*-)?memfd:zrun-memory-(\d+)-([a-z-]+) \(deleted
 
 
 def file_name(rank: int, kind: str) -> str:
-    """For `syscalls.anonymous_file`."""
+    """Return the name under which `syscalls.anonymous_file` creates the file."""
     return f"zrun-memory-{rank}-{kind}"
 
 
@@ -49,13 +53,13 @@ def parse_label(name: str) -> tuple[int, str]:
 
 def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
     """Return rank -> kind -> path for a shim's /proc/PID/fd directory, or {} if it is inaccessible."""
-    found: dict[int, dict[str, str]] = {}
+    files: dict[int, dict[str, str]] = {}
     with suppress(OSError), os.scandir(folder) as entries:  # not pathlib: the agent calls this throughout training
         for entry in entries:
             with suppress(OSError):
                 if named := parse_link(os.readlink(entry.path)):  # noqa: PTH115
-                    found.setdefault(named[0], {})[named[1]] = entry.path
-    return found
+                    files.setdefault(named[0], {})[named[1]] = entry.path
+    return files
 
 
 def allocated_bytes(path: str) -> int:
@@ -163,25 +167,26 @@ def read_sealed(path: str) -> SealedSlot | None:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
+
     try:
         length = os.fstat(handle).st_size
         if length < SEAL.size:
             return None
-        _, size, count, digest = _read_trailer(handle, length)
-        text = os.pread(handle, count, size)
+        _, tensor_bytes, header_bytes, digest = _read_trailer(handle, length)
+        text = os.pread(handle, header_bytes, tensor_bytes)
         if _digest(text) != digest:
             return None
-        value = json.loads(text)
+        header = json.loads(text)
     except (OSError, ValueError):
         return None
     finally:
         os.close(handle)
-    return SealedSlot(cast("SlotHeader", value), digest.hex(), length) if isinstance(value, dict) else None
+    return SealedSlot(cast("SlotHeader", header), digest.hex(), length) if isinstance(header, dict) else None
 
 
 def _read_trailer(handle: int, length: int) -> tuple[bytes, int, int, bytes]:
     """Read a slot's trailer. Raises ValueError if it is invalid."""
-    magic, size, count, digest = SEAL.unpack(os.pread(handle, SEAL.size, length - SEAL.size))
-    if magic != SLOT_MAGIC or size + count + SEAL.size != length:
+    magic, tensor_bytes, header_bytes, digest = SEAL.unpack(os.pread(handle, SEAL.size, length - SEAL.size))
+    if magic != SLOT_MAGIC or tensor_bytes + header_bytes + SEAL.size != length:
         raise ValueError("not sealed")
-    return magic, size, count, digest
+    return magic, tensor_bytes, header_bytes, digest

@@ -1,4 +1,8 @@
-"""Where a rank's time has gone since its first step, as the heartbeat block and the agent's report hold it."""
+"""Where a rank's time has gone since its first step, as the heartbeat block and the agent's report hold it.
+
+To explain why a job is slow, each rank keeps an *account*: running totals of the seconds that it has spent on each
+`Part`. time_keeper.py writes it. The difference of two readings describes the time between them.
+"""
 
 import math
 import struct
@@ -26,7 +30,7 @@ class Part(IntEnum):
 SEES_READS: Final = 1
 """The training thread has read from a DataLoader. Otherwise any wait for data hides in the rest."""
 SEES_WAITS: Final = 2
-"""The same for its waits for other ranks."""
+"""The rank measures its waits for other ranks. Otherwise they hide in the rest too."""
 
 SHOWN: Final = ("data", "ranks", "eval", "save", "zrun", "unknown", "rest")
 """The names of the parts in views, which add up to the whole."""
@@ -50,6 +54,7 @@ class Account(NamedTuple):
     """One rank's account, the difference of two readings, or the mean of several ranks."""
 
     sees: int
+    """SEES_READS and SEES_WAITS, which say what the rank can measure."""
     steps: float
     total_s: float
     parts_s: tuple[float, ...]
@@ -114,7 +119,10 @@ def unpack_accounts(block: bytes) -> dict[int, Account]:
 
 
 def pack_accounts(accounts: dict[int, Account]) -> bytes:
-    return b"".join(RECORD.pack(rank, one.sees, one.steps, one.total_s, *one.parts_s) for rank, one in accounts.items())
+    return b"".join(
+        RECORD.pack(rank, account.sees, account.steps, account.total_s, *account.parts_s)
+        for rank, account in accounts.items()
+    )
 
 
 class LoaderInfo(NamedTuple):

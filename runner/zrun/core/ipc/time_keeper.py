@@ -31,12 +31,14 @@ class TimeKeeper:
         """The account is open, and the rank is in no evaluation or save."""
         self.settle: Callable[[], object] | None = None
         """Called at the end of each step, to add what a device has measured meanwhile."""
+
         self._block = block
         self._rank = rank
         self._opened_at: float | None = None
         self._step = 0
         self._parts_s = [0.0] * len(Part)
         self._charged_s = 0.0
+
         self._phase: Part | None = None
         self._phase_mark = 0.0
         self._device_wait = 0.0
@@ -67,29 +69,34 @@ class TimeKeeper:
         self.sees &= ~SEES_WAITS
 
     def enter_phase(self, phase: heartbeat.Phase) -> None:
-        ended = self._phase
-        if ended is not None:
-            self.charge(ended, self._phase_mark)
+        previous_part = self._phase
+        if previous_part is not None:
+            self.charge(previous_part, self._phase_mark)
             self._publish()
         self._phase = _PART_OF_PHASE.get(phase)
         self._phase_mark = self.mark()
         self.counts_waits = self._phase is None and self._opened_at is not None
 
     def complete_step(self, step: int) -> None:
+        """Charge and publish the step that has ended. The first call opens the account."""
         self._step = step
         if self.settle is not None:
             self.settle()
+
         if self._opened_at is None:
             self._opened_at = self._phase_mark = self._step_mark = time.monotonic()
             self.counts_waits = self._phase is None
         elif self._phase is not None:
             self.charge(self._phase, self._phase_mark)
             self._phase_mark = self.mark()
+
         reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]
         if self._device_wait:
-            free_s = self.mark() - self._step_mark
-            step_s = free_s + reads_s - self._step_reads_s
-            self.add(Part.RANKS, min(free_s, self._device_wait * step_s))
+            # The share refers to the step including its reads, but only time that no part has yet can be charged.
+            uncharged_s = self.mark() - self._step_mark
+            step_s = uncharged_s + reads_s - self._step_reads_s
+            self.add(Part.RANKS, min(uncharged_s, self._device_wait * step_s))
+
         self._step_mark = self.mark()
         self._step_reads_s = reads_s
         self._publish()

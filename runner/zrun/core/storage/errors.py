@@ -91,26 +91,32 @@ class RefusedError(StoreError):
 def convert_error(error: BaseException, place: ObjectPath) -> OSError:
     """Convert a client's exception. FileNotFoundError and FileExistsError keep their type."""
     codes = frozenset(_codes(error))
-    here = f"s3://{place.bucket}" if place.scheme == "s3a" else f"{place.scheme}://{place.bucket}"
+    bucket_url = f"s3://{place.bucket}" if place.scheme == "s3a" else f"{place.scheme}://{place.bucket}"
     scheme = {"s3a": "s3", "gcs": "gs"}.get(place.scheme, place.scheme)
+
     if codes & _NO_BUCKET:
-        return RefusedError(f"there is no bucket {here}", "create it, or correct checkpoint.dir", codes, passing=False)
+        return RefusedError(
+            f"there is no bucket {bucket_url}", "create it, or correct checkpoint.dir", codes, passing=False
+        )
     if isinstance(error, FileNotFoundError):
         return FileNotFoundError(errno.ENOENT, "no such object", str(place))
     if isinstance(error, FileExistsError) or "PreconditionFailed" in codes:
         return FileExistsError(errno.EEXIST, "object already exists", str(place))
+
     detail = _summarize(error)
-    keys = _CREDENTIALS.get(scheme, "see its client's manual")
+    credentials_hint = _CREDENTIALS.get(scheme, "see its client's manual")
     if codes & _NO_KEYS:
-        return RefusedError(f"no credentials for {here}: {detail}", keys, codes, passing=False)
+        return RefusedError(f"no credentials for {bucket_url}: {detail}", credentials_hint, codes, passing=False)
     if codes & _WRONG_KEYS:
-        return RefusedError(f"{here} rejected the credentials: {detail}", keys, codes, passing=False)
+        return RefusedError(f"{bucket_url} rejected the credentials: {detail}", credentials_hint, codes, passing=False)
+
     forbidden = str(error).startswith("Forbidden: ")  # gcsfs raises a plain OSError, with the reason on a second line
     if forbidden:
         detail = " ".join(str(error).splitlines()[1:2])[:300] or detail
     if forbidden or codes & _NOT_ALLOWED or isinstance(error, PermissionError):
         hint = "these credentials need to list, read, write and delete objects there"
         return RefusedError(f"access denied to {place}: {detail}", hint, codes, passing=False)
+
     passing = bool(codes & _TRANSIENT) or isinstance(error, TimeoutError | ConnectionError)
     hint = _ENDPOINT.get(scheme, "its address")
     message = f"request to {place} failed: {detail}"
@@ -126,19 +132,19 @@ def make_missing_client_error(scheme: str, module: str) -> StoreError:
 def _codes(error: BaseException) -> Iterator[str]:
     """Yield the class names and error codes of an exception and its causes."""
     seen: set[int] = set()
-    step: BaseException | None = error
-    while step is not None and id(step) not in seen:
-        seen.add(id(step))
-        yield from (kind.__name__ for kind in type(step).__mro__ if kind not in _PLAIN)
-        answer: Any = getattr(step, "response", None)
-        if isinstance(answer, dict):
-            yield str(answer.get("Error", {}).get("Code"))
-            yield str(answer.get("ResponseMetadata", {}).get("HTTPStatusCode"))
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen:
+        seen.add(id(cause))
+        yield from (kind.__name__ for kind in type(cause).__mro__ if kind not in _PLAIN)
+        response: Any = getattr(cause, "response", None)
+        if isinstance(response, dict):
+            yield str(response.get("Error", {}).get("Code"))
+            yield str(response.get("ResponseMetadata", {}).get("HTTPStatusCode"))
         for name in ("code", "status"):
-            value = getattr(step, name, None)
+            value = getattr(cause, name, None)
             if isinstance(value, int | str):
                 yield str(value)
-        step = step.__cause__ or step.__context__
+        cause = cause.__cause__ or cause.__context__
 
 
 def _summarize(error: BaseException) -> str:

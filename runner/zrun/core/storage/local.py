@@ -53,6 +53,8 @@ class LocalFolder:
 
 
 class NewLocalFile:
+    """A file that is being written. It sends its data to the disk as it goes, so as not to fill the page cache."""
+
     def __init__(self, handle: int) -> None:
         self._handle = handle
         self._size = self._sent = 0
@@ -84,13 +86,13 @@ class LocalDisk:
 
     def files(self, place: StoragePath) -> dict[str, int]:
         path = _path(place)
-        found: dict[str, int] = {}
+        sizes: dict[str, int] = {}
         for entry in reads.list_folder(path):
             with contextlib.suppress(FileNotFoundError):  # deleted concurrently, or a dangling symlink
                 status = entry.stat()
                 if stat.S_ISREG(status.st_mode):
-                    found[entry.name] = status.st_size
-        return found
+                    sizes[entry.name] = status.st_size
+        return sizes
 
     def exists(self, place: StoragePath) -> bool:
         return reads.exists(_path(place))

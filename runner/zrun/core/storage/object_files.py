@@ -22,6 +22,7 @@ Range = Callable[[StoragePath, int, int], bytes]
 
 
 def part_size(size: int) -> int:
+    """Return the size of an upload's parts, which grows for an object that would otherwise need too many."""
     return max(PART, -(-size // _MOST_PARTS))
 
 
@@ -43,19 +44,19 @@ class ObjectFile:
         if count >= WINDOW // 2:
             data = self._fetch(self._place, at, at + count)
         else:
-            first = at // WINDOW * WINDOW
-            data = self._window(first)[at - first :][:count]
+            window_start = at // WINDOW * WINDOW
+            data = self._window(window_start)[at - window_start :][:count]
         view[: len(data)] = data
         return len(data)
 
-    def _window(self, first: int) -> bytes:
+    def _window(self, start: int) -> bytes:
         with self._lock:  # concurrent readers share one fetch
-            if first not in self._windows:
-                self._windows[first] = self._fetch(self._place, first, min(first + WINDOW, self.bytes))
+            if start not in self._windows:
+                self._windows[start] = self._fetch(self._place, start, min(start + WINDOW, self.bytes))
                 while len(self._windows) > _WINDOWS_KEPT:
                     self._windows.popitem(last=False)
-            self._windows.move_to_end(first)
-            return self._windows[first]
+            self._windows.move_to_end(start)
+            return self._windows[start]
 
 
 class ObjectFolder:

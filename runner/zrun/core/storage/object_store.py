@@ -37,13 +37,14 @@ def _file_system(scheme: str, process: int) -> Any:  # noqa: ARG001 - a client d
         from fsspec.registry import known_implementations
     except ImportError:
         raise make_missing_client_error(scheme, "fsspec") from None
+
     options = _OPTIONS | (_GCS_OPTIONS if scheme in ("gs", "gcs") else {})
-    known = known_implementations.get(scheme)
+    implementation = known_implementations.get(scheme)
     try:
         return fsspec.filesystem(scheme, skip_instance_cache=True, **options)
     except ImportError:
         raise make_missing_client_error(
-            scheme, str(known["class"]).partition(".")[0] if known else f"a client of {scheme}"
+            scheme, str(implementation["class"]).partition(".")[0] if implementation else f"a client of {scheme}"
         ) from None
     except Exception as error:  # exception types vary by client
         raise convert_error(error, ObjectPath(scheme, "")) from error
@@ -81,11 +82,11 @@ class ObjectStore:
 
     def retry(self, act: Callable[[], Result]) -> Result:
         pause_s = FIRST_PAUSE_S
-        for left in reversed(range(TRIES)):
+        for tries_left in reversed(range(TRIES)):
             try:
                 return act()
             except RefusedError as error:
-                if not error.passing or not left:
+                if not error.passing or not tries_left:
                     raise
             self._sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
@@ -98,12 +99,13 @@ class ObjectStore:
         return {name: int(entry["size"]) for name, entry in self._listed(place).items() if entry["type"] == "file"}
 
     def _listed(self, place: StoragePath) -> dict[str, dict[str, Any]]:
+        """Return the entries directly below `place` by name, without any entry for `place` itself."""
         try:
             entries = self._ask(place, lambda client, key: client.ls(key, detail=True))
         except FileNotFoundError:
             return {}
-        named = {str(entry["name"]).rstrip("/").rpartition("/")[2]: entry for entry in entries}
-        return {name: entry for name, entry in named.items() if name and entry["name"].strip("/") != _key(place)}
+        by_name = {str(entry["name"]).rstrip("/").rpartition("/")[2]: entry for entry in entries}
+        return {name: entry for name, entry in by_name.items() if name and entry["name"].strip("/") != _key(place)}
 
     def exists(self, place: StoragePath) -> bool:
         try:
@@ -122,20 +124,23 @@ class ObjectStore:
         """Create an object with a conditional PUT, or if that is unsupported, write it and read it back."""
         if self.exists(place):
             raise FileExistsError(f"{place} already exists")
-        guarded = True
+
+        is_exclusive = True
         try:
             self._ask(place, lambda client, key: client.pipe_file(key, data, mode="create"))
         except FileExistsError:
             if self.read(place) != data:  # otherwise an earlier try succeeded and its response was lost
                 raise
         except RefusedError as error:
+            # The store, or the client library, may not know conditional writes.
             if not error.codes & (UNSUPPORTED | {"TypeError", "ValueError", "NotImplementedError"}):
                 raise
-            guarded = False
+            is_exclusive = False
             self.write(place, data)
+
         if self.read(place) != data:
             raise FileExistsError(f"{place} was created by another process")
-        return guarded
+        return is_exclusive
 
     def remove(self, place: StoragePath) -> bool:
         if not self.exists(place):
@@ -197,11 +202,11 @@ class ObjectStore:
 
     def contents(self, place: StoragePath) -> tuple[int, float]:
         try:
-            found = self._ask(place, lambda client, key: client.find(key, detail=True))
+            listing = self._ask(place, lambda client, key: client.find(key, detail=True))
         except FileNotFoundError:
             return 0, 0.0
-        entries = list(found.values())
-        return sum(int(one["size"]) for one in entries), max((_changed(one) for one in entries), default=0.0)
+        entries = list(listing.values())
+        return sum(int(entry["size"]) for entry in entries), max((_changed(entry) for entry in entries), default=0.0)
 
     def free_bytes(self, place: StoragePath) -> int:  # noqa: ARG002 - unlimited
         return -1
@@ -217,14 +222,14 @@ class ObjectStore:
         if not hasattr(self._client, "call_s3"):
             return 0
         call = self._s3_caller(directory)
-        gone = 0
+        aborted_count = 0
         prefix = f"{directory.key}/".partition("/")[2]
         for key, upload in list_uploads(call, prefix):
             if stale(key.removeprefix(prefix).partition("/")[0]):
                 with contextlib.suppress(FileNotFoundError):
                     call("abort_multipart_upload", Key=key, UploadId=upload)
-                gone += 1
-        return gone
+                aborted_count += 1
+        return aborted_count
 
 
 def _key(place: StoragePath) -> str:

@@ -53,8 +53,8 @@ StoragePath = Path | ObjectPath
 
 def is_url(text: str) -> bool:
     """Whether `text` is an object store URL. `file://` counts as a path."""
-    found = _URL.match(text)
-    return found is not None and found[1] != "file"
+    url = _URL.match(text)
+    return url is not None and url[1] != "file"
 
 
 def parse_location(text: str, under: Path | None = None) -> StoragePath:
@@ -80,15 +80,17 @@ def within(place: StoragePath, directory: StoragePath) -> str:
 
 def find_url_problem(text: str) -> str:
     """Return why a URL is not a valid checkpoint location, or "" for a valid URL or a path."""
-    found = _URL.match(text)
-    if found is None:
+    url = _URL.match(text)
+    if url is None:
         return ""
-    scheme = found[1]
-    rest = found[2]
+
+    scheme = url[1]
+    rest = url[2]
     if scheme == "file":
         return "" if rest.startswith("/") else f"a file URL needs three slashes: file:///{rest.lstrip('/')}"
     if scheme in _NO_STORES:
         return f"{_NO_STORES[scheme]}; {_KNOWN}"
+
     bucket = rest.partition("/")[0]
     if "@" in bucket and ":" in bucket:
         return "credentials in a URL would be stored and displayed; use an environment variable or `secrets`"

@@ -68,6 +68,7 @@ def _open(path: Path) -> int | None:
 
 
 def _take(manifest: int) -> bool:
+    """Try for the exclusive lock, and return False only if it is held. A file system without locks gives True."""
     try:
         fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -62,12 +62,12 @@ def find_status(path: Path, *, follow_links: bool = True) -> os.stat_result | No
 
 
 def exists(path: Path, *, follow_links: bool = True) -> bool:
-    """Raises OSError."""
+    """Whether anything is at `path`. Raises OSError if the storage cannot tell."""
     return find_status(path, follow_links=follow_links) is not None
 
 
 def is_folder(path: Path) -> bool:
-    """Raises OSError."""
+    """Whether `path` is a folder. Raises OSError if the storage cannot tell."""
     status = find_status(path)
     return status is not None and stat.S_ISDIR(status.st_mode)
 

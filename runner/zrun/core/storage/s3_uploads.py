@@ -1,4 +1,4 @@
-"""Multipart uploads through the S3 API. s3fs's files send one part at a time."""
+"""Uploads a large object in parallel through the S3 API, because s3fs's files send only one part at a time."""
 
 import contextlib
 from collections.abc import Callable
@@ -13,7 +13,10 @@ PARTS_IN_FLIGHT: Final = 8
 
 
 class ParallelUpload:
-    """Implements NewFile. All parts but the last have the same size, which Cloudflare R2 requires.
+    """A NewFile that collects the written bytes into parts, and has a pool of threads upload them.
+
+    `write` waits while PARTS_IN_FLIGHT parts are under way, which bounds the memory. All parts but the last have the
+    same size, which Cloudflare R2 requires.
 
     `call(operation, **parameters)` makes a request to the bucket, and raises OSError.
     """
@@ -41,6 +44,7 @@ class ParallelUpload:
             done, self._in_flight = wait(self._in_flight, return_when=FIRST_COMPLETED)
             for part in done:
                 part.result()
+
         body = bytes(self._buffer)
         self._buffer = bytearray()
         part = self._pool.submit(self._call, "upload_part", PartNumber=len(self._parts) + 1, Body=body)
@@ -64,12 +68,13 @@ class ParallelUpload:
 
 def list_uploads(call: Callable[..., Any], prefix: str) -> list[tuple[str, str]]:
     """Return the key and id of every unfinished upload below `prefix`."""
-    found: list[tuple[str, str]] = []
+    uploads: list[tuple[str, str]] = []
     markers: dict[str, str] = {}
     while True:
         page = call("list_multipart_uploads", Prefix=prefix, **markers)
-        found += [(one["Key"], one["UploadId"]) for one in page.get("Uploads", ()) if one["Key"].startswith(prefix)]
+        uploads += [(one["Key"], one["UploadId"]) for one in page.get("Uploads", ()) if one["Key"].startswith(prefix)]
+
         following = {name: page[f"Next{name}"] for name in ("KeyMarker", "UploadIdMarker") if page.get(f"Next{name}")}
         if not page.get("IsTruncated") or not following or following == markers:
-            return found
+            return uploads
         markers = following

@@ -1,7 +1,8 @@
-"""Finds the clock's time in a name, such as `out/20260101-1200`. Pure.
+"""Masks the timestamp in a name such as `out/20260101-1200`.
 
-Digits are a time only if they denote a moment of a given period. So a seed, a step count or the date of a data set is
-not mistaken for one.
+Scripts often put the time of their start into a name, which then differs at each start. With the time masked, such
+names compare equal. Digits count as a time only if they denote a moment of a given period. So a seed, a step count or
+the date of a data set is not mistaken for one.
 """
 
 import re
@@ -24,7 +25,7 @@ _UNIX_TIME: Final = r"(?<!\d)(?P<seconds>\d{10})(\.\d+|(\d{3}){0,3})(?!\d)"
 
 def mask_times(text: str, earliest: float, latest: float) -> str:
     """Replace each date with a time of day, and each Unix time, that lies between these two Unix times."""
-    text = re.sub(_UNIX_TIME, lambda found: MASK if earliest <= int(found["seconds"]) <= latest else found[0], text)
+    text = re.sub(_UNIX_TIME, lambda match: MASK if earliest <= int(match["seconds"]) <= latest else match[0], text)
     return _mask(text, _CLOCK, earliest, latest)
 
 
@@ -42,11 +43,12 @@ def _mask(text: str, clock: str, earliest: float, latest: float) -> str:
     return text
 
 
-def _mask_if_within(found: re.Match[str], earliest: float, latest: float) -> str:
-    parts = found.groupdict()
+def _mask_if_within(match: re.Match[str], earliest: float, latest: float) -> str:
+    """Return MASK if the matched minute or day may overlap the period, and otherwise the matched text."""
+    parts = match.groupdict()
     length_s = (timedelta(minutes=1) if "hour" in parts else timedelta(days=1)).total_seconds()
     this_year = datetime.fromtimestamp(latest, timezone.utc).year
-    return MASK if any(earliest - length_s < start <= latest for start in _readings(parts, this_year)) else found[0]
+    return MASK if any(earliest - length_s < start <= latest for start in _readings(parts, this_year)) else match[0]
 
 
 def _readings(parts: dict[str, str], this_year: int) -> Iterator[float]:

@@ -33,20 +33,24 @@ def looks_secret(name: str) -> bool:
 
 
 def _forms(value: str) -> Iterator[str]:
+    """Yield the spellings under which a secret may appear in a text. `[1:-1]` removes the enclosing quotes."""
     yield value
     yield json.dumps(value)[1:-1]
     yield from (repr(value)[1:-1], json.dumps(repr(value)[1:-1])[1:-1])  # as an f-string's !r shows it
     yield json.dumps(value, ensure_ascii=False)[1:-1]
     in_quotes = value.replace("'", "'\"'\"'")  # as shlex writes a command line
     yield from (in_quotes, json.dumps(in_quotes)[1:-1])
+
     raw = _raw(value)
     for shown in (raw.decode("utf-8", "backslashreplace"), raw.decode("utf-8", "replace")):  # invalid UTF-8
         yield from (shown, json.dumps(shown)[1:-1])
     for text in (quote(raw), quote(raw, safe=b""), quote_plus(raw)):
         yield text
         yield _lower_escapes(text)
+
     for offset in range(3):  # each base64 alignment within a longer string, as in user:password
         text = base64.b64encode(b"\0" * offset + raw).decode()
+        # A base64 character encodes 6 bits. Keep only those characters whose bits all belong to the secret.
         begin = -(-8 * offset // 6)
         end = 8 * (offset + len(raw)) // 6
         yield from (text[begin:end], text[begin:end].translate(_URL_SAFE))
@@ -69,7 +73,11 @@ def _lower_escapes(text: str) -> str:
 
 
 class Redactor:
-    """Replaces the values it was given, longest first."""
+    """Replaces secrets with MASK.
+
+    `learn` computes all spellings of each secret. They are replaced longest first, so that a secret which contains
+    another one is hidden as a whole.
+    """
 
     def __init__(self, values: Iterable[str] = ()) -> None:
         self._values: set[str] = set()

@@ -21,15 +21,21 @@ _NAMED: Final = (
     re.compile(rf"""(?<![\w.-])(?P<name>[\w.-]{{1,80}}): ['"]?{_VALUE}"""),
     re.compile(rf"""(?<![\w-])(?P<name>--[\w.-]{{1,80}})(?:",\s*"| +['"]?)(?!-){_VALUE}"""),
 )
+"""The ways to give a value a name, in this order: `name=value`, `"name": "value"`, `name: value`, `--name value`."""
 _FORMATS: Final = re.compile(
     r"\b(?:hf_[A-Za-z0-9]{30,}|sk-[\w-]{20,}|gh[pousr]_\w{30,}|github_pat_\w{30,}|xox[a-z]-[\w-]{10,}"
     r"|A[KS]IA[A-Z0-9]{16}|eyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]+)"
     r"|(?<=Bearer )[\w.~+/=-]+|(?<=://)[^\s/@\"'\\]+(?=@)|(?<=hooks\.slack\.com/)[\w/]+|(?<=Signature=)[\w%]+"
 )
+"""Tokens of Hugging Face, OpenAI, GitHub, Slack and AWS, JSON web tokens, and credentials in headers and URLs."""
 
 
 class Scrubber:
-    """Learns values from variables and from all texts first, so that a value that one text names is hidden in all."""
+    """Hides known and suspected credentials.
+
+    Pass all variables and texts to the `learn` methods before calling `scrub`. A value that has a telling name in one
+    text is then hidden in all of them.
+    """
 
     def __init__(self, secrets: Iterable[str]) -> None:
         self._redactor = Redactor(secrets)
@@ -42,8 +48,8 @@ class Scrubber:
 
     def scrub(self, text: str) -> str:
         text = _FORMATS.sub(MASK, self._redactor.text(text))
-        for named in _NAMED:
-            text = named.sub(_hide_value, text)
+        for pattern in _NAMED:
+            text = pattern.sub(_hide_value, text)
         return text
 
     def _guess(self, values: Iterable[str]) -> None:
@@ -69,5 +75,5 @@ def _named_values(text: str) -> Iterator[str]:
     return (one["value"] for named in _NAMED for one in named.finditer(text) if looks_secret(one["name"]))
 
 
-def _hide_value(found: re.Match[str]) -> str:
-    return found[0].removesuffix(found["value"]) + MASK if looks_secret(found["name"]) else found[0]
+def _hide_value(match: re.Match[str]) -> str:
+    return match[0].removesuffix(match["value"]) + MASK if looks_secret(match["name"]) else match[0]

@@ -27,12 +27,12 @@ def hide(text: str, secrets: Mapping[str, str]) -> str:
     if not references:
         return text
     values = map(re.escape, sorted(references, key=len, reverse=True))
-    return re.sub("|".join([_REFERENCE.pattern, *values]), lambda found: references.get(found[0], found[0]), text)
+    return re.sub("|".join([_REFERENCE.pattern, *values]), lambda match: references.get(match[0], match[0]), text)
 
 
 def reveal(text: str, variables: Mapping[str, str]) -> str:
     """Replace each reference with the value of its variable, if that is set."""
-    return _REFERENCE.sub(lambda found: variables.get(found[1], found[0]), text)
+    return _REFERENCE.sub(lambda match: variables.get(match[1], match[0]), text)
 
 
 def hide_words(words: Iterable[str], secrets: Mapping[str, str]) -> list[str]:

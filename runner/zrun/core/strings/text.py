@@ -11,11 +11,11 @@ def map_leaves(value: Any, kind: type, change: Callable[[Any], Any], *, keys: bo
     """Return a copy of nested dicts and lists, with `change` applied to each item of this kind."""
     if isinstance(value, dict):
         return {
-            change(key) if keys and isinstance(key, kind) else key: map_leaves(one, kind, change, keys=keys)
-            for key, one in value.items()
+            change(key) if keys and isinstance(key, kind) else key: map_leaves(child, kind, change, keys=keys)
+            for key, child in value.items()
         }
     if isinstance(value, list | tuple):
-        return [map_leaves(one, kind, change, keys=keys) for one in value]
+        return [map_leaves(child, kind, change, keys=keys) for child in value]
     return change(value) if isinstance(value, kind) else value
 
 
@@ -42,12 +42,15 @@ def shorten_strings(value: Any, longest: int) -> Any:
 
 
 def _cut(text: str, longest: int) -> str:
+    """Keep the start and the end of the text, and move both cuts to white space if there is some nearby."""
     head = text[: longest // 2]
     tail = text[-(longest // 2) :]
     border = min(BORDER, longest // 4)
-    spaces = [at for at, sign in enumerate(head[-border:]) if sign.isspace()]
+
+    spaces = [at for at, character in enumerate(head[-border:]) if character.isspace()]
     if spaces:
         head = head[: len(head) - len(head[-border:]) + spaces[-1]]
-    at = next((at for at, sign in enumerate(tail[:border]) if sign.isspace()), -1)
+
+    at = next((at for at, character in enumerate(tail[:border]) if character.isspace()), -1)
     tail = tail[at + 1 :]
     return f"{head}\n[… {len(text) - len(head) - len(tail)} characters cut …]\n{tail}"

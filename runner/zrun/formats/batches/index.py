@@ -38,7 +38,7 @@ class DataFacts:
     @classmethod
     def from_dict(cls, value: dict[str, Any]) -> "DataFacts":
         """Ignores unknown keys. Raises TypeError if a required key is missing."""
-        return cls(**{f.name: value[f.name] for f in fields(cls) if f.name in value})
+        return cls(**{declared.name: value[declared.name] for declared in fields(cls) if declared.name in value})
 
 
 class BatchIndex:
@@ -74,6 +74,7 @@ class BatchIndex:
         return self.named(span.epoch, ordinal, self.indices_in(span))
 
     def named(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
+        """Like `name`, for a batch whose epoch and samples are known."""
         return BatchId(epoch, ordinal, batch_digest(self.facts.fingerprint, self.facts.seed, indices))
 
 

@@ -1,4 +1,8 @@
-"""Looks up the samples of a batch from a run directory or its checkpoints, without reading the data."""
+"""Answers `zrun batches`: which samples were in a given step or batch? It never reads the data itself.
+
+If the script uses zrun's Loader, the answer is computed from a few stored facts (index.py). For the script's own
+DataLoader, it is looked up in what the ranks have recorded (records.py).
+"""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -29,6 +33,7 @@ def look_up(
         if not _recorded_attempts(run):
             raise
         facts = None
+
     if facts is None or names_content(batch or ""):
         return _describe_recorded(run, skip, step, batch)
     step = latest if step is None and batch is None else step
@@ -36,7 +41,7 @@ def look_up(
 
 
 def _recorded_attempts(run: RunFolder) -> list[int]:
-    """Newest first."""
+    """Return the attempts that have records, newest first."""
     names = (folder.name.removeprefix("attempt-") for folder in run.batches.glob("attempt-*"))
     return sorted(map(int, filter(str.isdecimal, names)), reverse=True)
 
@@ -57,6 +62,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
     """
     if batch is not None:
         _parse_id(batch)
+
     versions: list[dict[str, Any]] = []
     uses: set[tuple[int, int]] = set()
     for attempt in _recorded_attempts(run):
@@ -72,22 +78,24 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
                     uses |= {(attempt, used) for used in record.steps_of(name)} if batch is not None else set()
         if shares and not any(all(share in one["ranks"] for share in shares) for one in versions):
             versions.append({"attempt": attempt, "ranks": shares})
+
     if not versions:
         asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
         raise NotFoundError(
             f"{run.job} has no record of {asked}",
             "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
         )
+
     newest = versions[0]
-    first = versions[0]["ranks"][0]["batch"]
-    place = None if names_content(first) else _parse_id(first)
+    first_batch = versions[0]["ranks"][0]["batch"]
+    position = None if names_content(first_batch) else _parse_id(first_batch)
     step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
     return {
-        "batch": first,
-        "epoch": place and place.epoch,
-        "ordinal": place and place.ordinal,
-        "skipped": first in skip,
-        "step": None if first in skip else step,
+        "batch": first_batch,
+        "epoch": position and position.epoch,
+        "ordinal": position and position.ordinal,
+        "skipped": first_batch in skip,
+        "step": None if first_batch in skip else step,
         "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
         "samples_are": "indices of the dataset",
         "known_end": True,
@@ -101,13 +109,13 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
     """Read `data.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
     candidates = [_parse_facts(_read_json(run.data)), _parse_facts(_read_from_checkpoint(checkpoints))]
-    found = [facts for facts in candidates if facts is not None]
-    if not found:
+    known_facts = [facts for facts in candidates if facts is not None]
+    if not known_facts:
         raise NotFoundError(
             f"no data order is recorded for {run.job}",
             "its script reads neither a Loader nor a DataLoader, or has not started training",
         )
-    return max(found, key=lambda facts: len(facts.ended))
+    return max(known_facts, key=lambda facts: len(facts.ended))
 
 
 def _parse_facts(value: Any) -> DataFacts | None:
@@ -126,10 +134,10 @@ def _read_json(path: Path) -> Any:
 
 def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
     try:
-        found = manifest.scan(checkpoints, tensors=False)
+        listing = manifest.scan(checkpoints, tensors=False)
     except OSError:
         return None
-    return next((one.manifest.cursor.get("data") for one in found if one.manifest is not None), None)
+    return next((one.manifest.cursor.get("data") for one in listing if one.manifest is not None), None)
 
 
 def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, batch: str | None) -> dict[str, Any]:
@@ -138,14 +146,16 @@ def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, b
     Raises UsageError if the id is not from this run, or if the order comes from a custom sampler.
     """
     left_out = {*facts.skip, *batches_among(skip)}
-    asked = _parse_id(batch) if batch is not None else None
-    ordinal = asked.ordinal if asked is not None else ordinal_of_step(step or 1, left_out)
+    requested_id = _parse_id(batch) if batch is not None else None
+    ordinal = requested_id.ordinal if requested_id is not None else ordinal_of_step(step or 1, left_out)
     if ordinal < 1:
         raise UsageError("steps and batches count from 1")
+
     batches = BatchIndex(facts)
     name = batches.name(ordinal)
-    if asked is not None and asked != name:
+    if requested_id is not None and requested_id != name:
         raise UsageError(f"{batch} is not a batch of this run: its batch {ordinal} is {name}")
+
     skipped = name.is_in(left_out)
     span = batches.span(ordinal)
     return {

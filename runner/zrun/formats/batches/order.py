@@ -1,7 +1,11 @@
 """The order of samples in an epoch: a seeded permutation of [0, size), computed per position.
 
-Nothing is stored, so seeking is free. The permutation is a Feistel network over the next power of two, with cycle
-walking. It does not depend on the batch size or world size.
+A shuffled list of billions of samples would be slow to build at every resume. Here nothing is stored, so seeking is
+free. The order does not depend on the batch size or world size.
+
+The permutation is a Feistel network: a position's bits are split into two halves, and each half in turn is XORed with a
+hash of the other. That permutes all numbers below the next power of two. A result of `size` or more is fed in again
+until it is in range ("cycle walking").
 """
 
 import hashlib
@@ -106,18 +110,24 @@ class ShardOrder:
         self._seed = seed
         self._shuffle = shuffle
         self._visits: tuple[int, list[int], list[int]] = (-1, [], [])
+        """A cache: an epoch, its order of the shards, and the position at which each of them starts."""
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
         if self._visits[0] != epoch:
-            many = len(self._lengths)
-            shards = Order(many, self._seed, epoch).samples(0, many) if self._shuffle else list(range(many))
+            shard_count = len(self._lengths)
+            shards = (
+                Order(shard_count, self._seed, epoch).samples(0, shard_count)
+                if self._shuffle
+                else list(range(shard_count))
+            )
             self._visits = (epoch, shards, [0, *accumulate(self._lengths[shard] for shard in shards)])
-        _, shards, begins = self._visits
-        found: list[int] = []
-        while len(found) < count:
-            place = start + len(found)
-            visit = bisect_right(begins, place) - 1
-            first = self._first[shards[visit]] + place - begins[visit]
-            here = min(count - len(found), begins[visit + 1] - place)
-            found.extend(range(first, first + here))
-        return found
+        _, shards, starts = self._visits
+
+        samples: list[int] = []
+        while len(samples) < count:
+            place = start + len(samples)
+            visit = bisect_right(starts, place) - 1
+            first = self._first[shards[visit]] + place - starts[visit]
+            run_length = min(count - len(samples), starts[visit + 1] - place)
+            samples.extend(range(first, first + run_length))
+        return samples

@@ -49,13 +49,14 @@ def list_segments(folder: Path) -> list[tuple[int, int]]:
         names = [] if folder.is_symlink() else [entry.name for entry in folder.iterdir()]
     except OSError:
         return []
-    return sorted((int(found[1]), int(found[2])) for name in names if (found := _NAME.fullmatch(name)))
+    return sorted((int(match[1]), int(match[2])) for name in names if (match := _NAME.fullmatch(name)))
 
 
 class RecordWriter:
-    """One write(2) per line, so that the batch of a killed rank is on record. A full disk only loses lines.
+    """Appends to one rank's record.
 
-    If the folder `may_stall`, a storage thread writes the lines, and the training does not wait for the stall's end.
+    Each line is one write(2), so that the batch of a killed rank is on record. A full disk only loses lines. If the
+    folder `may_stall`, a storage thread writes the lines, and the training does not wait for the stall's end.
     """
 
     def __init__(self, folder: Path, rank: int, *, may_stall: bool = False) -> None:
@@ -76,7 +77,7 @@ class RecordWriter:
         step: int = 0,
         of: str = "",
     ) -> None:
-        """`samples` and the pass that it is `of` are lists in JSON."""
+        """Record a batch. `samples`, and the pass that the batch is `of`, are lists that are already in JSON."""
         line = f'{{"batch":"{batch}"'
         line += f',"step":{step}' if step else ""
         line += f',"parts":{json.dumps(parts)}' if parts else ""
@@ -85,11 +86,12 @@ class RecordWriter:
         self._append(line + (f',"pass":{of}' if of else ""))
 
     def renumber(self, was: int, step: int) -> None:
+        """Record that the batches filed under the step `was` belong to `step`."""
         if self._size:
             self._append(f'{{"step":{step},"was":{was}')
 
     def read(self) -> "RankRecord":
-        """Return an empty record while the storage is stalled."""
+        """Return what has been written so far, or an empty record while the storage is stalled."""
         if self._storage is None:
             return RankRecord.read(self._folder, self._rank)
         with suppress(OSError):
@@ -106,6 +108,7 @@ class RecordWriter:
             self._storage.post(partial(self._write_line, line))
 
     def _write_line(self, line: str) -> None:
+        """Write a JSON object that still lacks its closing brace. Start a new segment if the current one is full."""
         with suppress(OSError):
             if self._size >= SEGMENT_BYTES:
                 self._file.close()
@@ -147,6 +150,7 @@ class RankRecord:
             self.steps[int(line["step"])] = self.steps.pop(line["was"])
             self.passes[line["step"]] = self.passes.pop(line["was"])
             return
+
         batch = str(line["batch"])
         parts = [*map(str, line["parts"])] if "parts" in line else []
         if parts or isinstance(line.get("samples"), list):
@@ -154,8 +158,10 @@ class RankRecord:
         elif "stream" in line:
             number, digest = line["stream"]
             self._contents[batch] = {"stream": [StreamBatch(int(number), digest)]}
+
         if isinstance(step := line.get("step"), int):
             used = self.steps.setdefault(step, [])
+            # A batch that extends the step's previous one takes its place.
             if parts and used[-1:] == parts[:1]:
                 used.pop()
             used.append(batch)
@@ -179,14 +185,15 @@ class RankRecord:
         return self._collect(batch, "stream") or []
 
     def _collect(self, batch: str, key: str) -> list[Any] | None:
-        found: list[Any] = []
+        """Gather the lists under `key` from a batch and its parts, in order. Return None if a part is missing."""
+        entries: list[Any] = []
         waiting = [batch]
         for _ in range(SEGMENT_BYTES):  # a damaged record may have a cycle
             if not waiting:
-                return found
+                return entries
             if (content := self._contents.get(waiting.pop())) is None:
                 break
-            found += content.get(key, ())
+            entries += content.get(key, ())
             waiting += reversed(content.get("parts", ()))
         return None
 
@@ -204,6 +211,7 @@ def may_be_same_samples(before: list[str], now: list[str]) -> bool:
 
     The batches that the script has read and skipped come first in its record, and a prefetcher's next ones last.
     """
-    was = f" {' '.join(before)} "
+    # As text with spaces around each sample, `in` tests whether one list is a contiguous part of the other.
+    earlier = f" {' '.join(before)} "
     tail = f" {' '.join(now[-3 * len(before) :])} "
-    return was in tail or tail in was or set(before) == set(now)
+    return earlier in tail or tail in earlier or set(before) == set(now)

@@ -14,6 +14,7 @@ class StepSeeds(NamedTuple):
 
 def derive_seeds(seed: int, rank: int, step: int) -> StepSeeds:
     """Equal arguments give equal seeds, and others unrelated ones."""
+    # Wrap a seed of any size into a signed 64-bit integer.
     signed = (seed + (1 << 63)) % (1 << 64) - (1 << 63)
     mixed = hashlib.blake2b(struct.pack("<qqq", signed, rank, step), digest_size=28, person=b"zrun-step-rng")
     return StepSeeds(*struct.unpack("<QQQI", mixed.digest()))

@@ -1,7 +1,13 @@
 """The catalog of a manifest: which rank stores which part of each tensor, described by rule.
 
-Tensors that are sharded alike share a layout. A layout is a few runs, and a run stands for any number of pieces whose
-rank and offsets advance in equal steps. So the catalog of a regular sharding has the same size for any number of ranks.
+A list of every shard would grow with the number of tensors times the number of ranks. The catalog of a regular sharding
+has the same size for any number of ranks:
+
+- A *piece* is one rank's part of a tensor.
+- A *run* stands for any number of pieces whose rank and offsets advance in equal steps.
+- A *layout* is the runs of one tensor. Tensors that are sharded alike share it.
+
+For example, 800 rows split over 8 ranks are one run of length 8, in which the rank advances by 1 and the offset by 100.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -39,10 +45,11 @@ class Run(NamedTuple):
 
     def overlapping(self, offsets: Sizes, shape: Sizes) -> range:
         """The indices of the pieces that have an element in common with this part."""
-        found = range(0 if 0 in shape or 0 in self.shape else self.length)
+        indices = range(0 if 0 in shape or 0 in self.shape else self.length)
         for first, step, size, at, length in zip(self.offsets, self.steps, self.shape, offsets, shape, strict=True):
-            found = _between(found, first, step, at - size + 1, at + length - 1)
-        return found
+            # On this axis, a piece overlaps the part if it starts between these two offsets.
+            indices = _between(indices, first, step, at - size + 1, at + length - 1)
+        return indices
 
 
 class Listing(NamedTuple):
@@ -61,6 +68,7 @@ class Catalog:
     per_rank: dict[str, list[Listing]]
     layouts: list[list[Run]]
     _found: dict[tuple[int, Sizes, Sizes], list[Piece]] = field(default_factory=dict, compare=False, repr=False)
+    """The cached answers of `overlapping`."""
 
     def to_json(self) -> dict[str, Any]:
         return {"shared": self.shared, "per_rank": self.per_rank, "layouts": self.layouts}
@@ -68,15 +76,15 @@ class Catalog:
     @classmethod
     def from_json(cls, value: Any) -> "Catalog":
         """Raises ValueError, KeyError, TypeError or AttributeError for anything else."""
-        made = cls(
+        catalog = cls(
             {name: Listing(*listing) for name, listing in value["shared"].items()},
             {name: [Listing(*listing) for listing in listings] for name, listings in value["per_rank"].items()},
             [[Run(*run[:3], *map(tuple, run[3:])) for run in runs] for runs in value["layouts"]],
         )
-        listings = [*made.shared.values(), *(one for own in made.per_rank.values() for one in own)]
-        if any(not 0 <= listing.layout < len(made.layouts) for listing in listings):
+        listings = [*catalog.shared.values(), *(listing for copies in catalog.per_rank.values() for listing in copies)]
+        if any(not 0 <= listing.layout < len(catalog.layouts) for listing in listings):
             raise ValueError("a tensor has an unknown layout")
-        return made
+        return catalog
 
     def pieces(self, layout: int) -> Iterator[Piece]:
         return (run.piece(index) for run in self.layouts[layout] for index in range(run.length))
@@ -103,6 +111,7 @@ def find_runs(pieces: Sequence[Piece]) -> list[Run]:
 
 
 def _runs(pieces: Sequence[Piece]) -> list[Run]:
+    """Extend each run for as long as the pieces continue it. Its second piece determines its steps."""
     runs: list[Run] = []
     for piece in pieces:
         if runs and runs[-1].shape == piece.shape:
@@ -127,7 +136,7 @@ def _between(indices: range, first: int, step: int, low: int, high: int) -> rang
 
 
 def pack_ranks(ranks: Iterable[int]) -> list[list[int]]:
-    """Describe ascending ranks by the arguments of a few ranges."""
+    """Describe ascending ranks by the [start, stop, step] of a few ranges: 0, 2, 4 become [[0, 5, 2]]."""
     packed: list[list[int]] = []
     for rank in ranks:
         if packed and packed[-1][1] - packed[-1][0] == 1:

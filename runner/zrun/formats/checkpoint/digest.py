@@ -66,9 +66,9 @@ def use_crc32(implementation: Crc32) -> None:
 def digest(data: memoryview) -> str:
     """Return the digest of `data` as `algorithm:hex`."""
     algorithm = choose_algorithm(len(data))
-    taken = start(algorithm)
-    taken.update(data)
-    return f"{algorithm}:{taken.hexdigest()}"
+    hasher = start(algorithm)
+    hasher.update(data)
+    return f"{algorithm}:{hasher.hexdigest()}"
 
 
 def choose_algorithm(size: int) -> str:

@@ -74,7 +74,10 @@ class Draft:
 
     @classmethod
     def of_snapshot(cls, directory: StoragePath, attempt: int, step: int, *, by_manifest: bool) -> "Draft":
-        """The `.0` keeps it apart from a save of the same step that the ranks have begun."""
+        """Return the draft for a snapshot. With `by_manifest`, it is committed in place and not by a rename.
+
+        The `.0` in its name keeps it apart from a save of the same step that the ranks have begun.
+        """
         name = f"{folder_name(step)}.attempt-{attempt}.0"
         if not by_manifest:
             name += _TEMPORARY
@@ -90,11 +93,11 @@ class Draft:
         return self.folder / f"rank-{rank}.{token}.safetensors"
 
     def add(self, receipt: Receipt) -> None:
-        """From now on the file may be committed at any moment, so its writer must leave it alone."""
+        """Record a finished file. It may now be committed at any moment, so its writer must leave it alone."""
         self._write_record(receipt.file.path.removesuffix(".safetensors") + ".json", asdict(receipt))
 
     def receipts(self, layout: Layout) -> dict[int, Receipt]:
-        """Return one for each rank whose file is complete."""
+        """Return a receipt for each rank whose file is complete."""
         sizes = self._store.files(self.folder)
         by_rank: dict[int, Receipt] = {}
         for name in sorted(sizes):
@@ -181,7 +184,7 @@ class Draft:
         self._store.create(self.folder / name, json.dumps({"format": FORMAT, **fields}).encode())
 
     def _read_record(self, name: str) -> dict[str, Any] | None:
-        """Return None for one that is gone, unfinished or of another format."""
+        """Return a layout's or a receipt's JSON, or None if it is gone, unfinished or of another format."""
         if name not in self._records:
             try:
                 record = json.loads(self._store.read(self.folder / name))

@@ -80,10 +80,12 @@ def export(
         problems = check_coverage(manifest)
         if problems:
             raise CheckpointError(f"{folder}: {problems[0]}")
+
         chosen, left_out = _select_tensors(manifest, only_model=only_model)
         omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
         chosen = [name for name in chosen if name not in omitted]
         files = _files(manifest, chosen, consolidate=consolidate)
+
         with new_directory(target, sum(_bytes(manifest.tensors[name]) for name in chosen)) as unfinished:
             written = _write_all(unfinished, place, manifest, files, serialize_callback(on_bytes))
             if not only_model:
@@ -104,6 +106,7 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
     created = [parent for parent in target.absolute().parents if not parent.exists()]
     unfinished = target.with_name(f".{target.name}.{secrets.token_hex(4)}.tmp")
     unfinished.mkdir(parents=True)
+
     try:
         yield unfinished
         for path in (*unfinished.rglob("*"), unfinished):
@@ -149,6 +152,7 @@ def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str],
 
 
 def _elements(manifest: Manifest, name: str) -> int:
+    """Count the elements that the checkpoint stores of a tensor."""
     if (catalog := manifest.catalog) is None:
         return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
     if name in catalog.shared:
@@ -161,6 +165,7 @@ def _bytes(tensor: TensorEntry) -> int:
 
 
 def _files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> dict[str, list[Entry]]:
+    """Assign the tensors to output files, by the first part of their names."""
     files: dict[str, list[Entry]] = {}
     for name in names:
         part = "checkpoint" if consolidate else _UNSAFE_CHARACTERS.sub("-", name.partition("/")[0])
@@ -170,33 +175,37 @@ def _files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> di
 
 
 def _check_space(target: Path, needed: int) -> None:
-    there = next(folder for folder in target.absolute().parents if folder.exists())
-    free = shutil.disk_usage(there).free
+    existing_parent = next(folder for folder in target.absolute().parents if folder.exists())
+    free = shutil.disk_usage(existing_parent).free
     if free < needed:
         raise CheckpointError(
-            f"{needed} bytes needed in {there}, {free} bytes free", "free up space, or write to another disk"
+            f"{needed} bytes needed in {existing_parent}, {free} bytes free", "free up space, or write to another disk"
         )
 
 
 def _write_all(
     folder: Path, place: OpenFolder, manifest: Manifest, files: dict[str, list[Entry]], advance: Advance
 ) -> dict[str, int]:
+    """Write the output files into `folder` from the open checkpoint `place`, and return their sizes by name."""
     with ExitStack() as stack:
         for shard in manifest.files:
             check_file_name(shard.path)
+
+        # Create each file with its header and at its full size, so that the chunks can be written in any order.
         moves: list[_Move] = []
         sizes: dict[str, int] = {}
         for file, entries in files.items():
             target = stack.enter_context((folder / file).open("xb", buffering=0))
-            head = encode_header(entries, {"format": "pt", "step": str(manifest.step), "job": manifest.job})
-            target.write(head)
-            at = len(head)
+            header = encode_header(entries, {"format": "pt", "step": str(manifest.step), "job": manifest.job})
+            target.write(header)
+            at = len(header)
             for entry in entries:
                 tensor = manifest.tensors[entry.name]
                 moves += [_Move(entry.name, tensor, chunk, target.fileno(), at) for chunk in tensor.chunks]
                 at += entry.bytes
             target.truncate(at)
             sizes[file] = at
+
         for start in range(0, len(manifest.files), MAX_OPEN_FILES):
             sources = {shard.path: place.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]}
             _move_all([move for move in moves if move.chunk.file in sources], sources, advance)
@@ -215,44 +224,49 @@ def _move_all(moves: list[_Move], sources: dict[str, OpenFile], advance: Advance
 
 
 def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
+    """Copy and verify one chunk. It is contiguous in its source, but may be many runs in the whole tensor."""
     chunk = move.chunk
     check = Check(chunk.digest)
     runs = _runs(move.tensor, chunk)
-    at = chunk.start
-    target = 0
-    left = 0
+    read_end = chunk.start
+    run_offset = 0
+    run_left = 0
+
     for block in read_blocks(source, chunk.start, chunk.end):
         check.update(block)
-        at = at + len(block)
+        read_end = read_end + len(block)
         rest = block
         while len(rest):
-            if not left:
-                target, left = next(runs)
-            done = os.pwrite(move.target, rest[:left], move.at + target)
-            rest = rest[done:]
-            target = target + done
-            left = left - done
+            if not run_left:
+                run_offset, run_left = next(runs)
+            written = os.pwrite(move.target, rest[:run_left], move.at + run_offset)
+            rest = rest[written:]
+            run_offset = run_offset + written
+            run_left = run_left - written
         advance(len(block))
-    if at < chunk.end:
-        raise DamagedError(f"{chunk.file} ends at byte {at}")
+
+    if read_end < chunk.end:
+        raise DamagedError(f"{chunk.file} ends at byte {read_end}")
     if not check.passed():
         raise DamagedError(f"{chunk.file}: {move.name}: digest mismatch; nothing was exported")
 
 
 def _runs(tensor: TensorEntry, chunk: Chunk) -> Iterator[tuple[int, int]]:
     """Yield (byte offset in the tensor, length) for each contiguous run of a chunk, in the chunk's order."""
-    size = ITEM_BYTES.get(tensor.dtype, 1)
+    item_bytes = ITEM_BYTES.get(tensor.dtype, 1)
+    # A run covers the innermost axes, up to and including the first on which the chunk is smaller than the tensor.
     axis = len(chunk.shape)
-    stretch = size
+    run_bytes = item_bytes
     while axis:
         axis -= 1
-        stretch *= chunk.shape[axis]
+        run_bytes *= chunk.shape[axis]
         if chunk.shape[axis] != tensor.shape[axis]:
             break
-    strides = [size * math.prod(tensor.shape[after + 1 :]) for after in range(len(tensor.shape))]
+
+    strides = [item_bytes * math.prod(tensor.shape[after + 1 :]) for after in range(len(tensor.shape))]
     first = sum(offset * stride for offset, stride in zip(chunk.offsets, strides, strict=True))
     for index in itertools.product(*(range(length) for length in chunk.shape[:axis])):
-        yield first + sum(i * stride for i, stride in zip(index, strides, strict=False)), stretch
+        yield first + sum(position * stride for position, stride in zip(index, strides, strict=False)), run_bytes
 
 
 def _values(manifest: Manifest) -> dict[str, object]:

@@ -1,4 +1,8 @@
-"""Where frozen tensors are stored once for all checkpoints that omit them, and when that folder may be deleted."""
+"""Where frozen tensors are stored once for all checkpoints that omit them, and when that folder may be deleted.
+
+When most of a model is frozen, as with LoRA, writing it into every checkpoint would waste time and space. So
+checkpoints keep only the digests of those tensors, and share one copy in `.zrun/frozen`, the *store*.
+"""
 
 import shutil
 from pathlib import Path

@@ -64,7 +64,7 @@ class ShardFile:
     rank: int
     index_start: int = 0
     index_digest: str = ""
-    """Of its index, which reaches from `index_start` to the end. Empty if it has none."""
+    """The digest of its index, which reaches from `index_start` to the end. Empty if it has none."""
 
     def read_index(self, file: protocol.OpenFile) -> FileIndex:
         """Raises CheckpointError or OSError."""
@@ -136,7 +136,7 @@ class Manifest:
 
     @property
     def bytes(self) -> int:
-        return sum(f.bytes for f in self.files)
+        return sum(file.bytes for file in self.files)
 
     def to_json(self) -> str:
         """The text of manifest.json; its last member, `seal`, is the digest of all text before it."""
@@ -148,6 +148,8 @@ class Manifest:
             members["files"] = [{k: v for k, v in _members(f).items() if "index" not in k} for f in self.files]
         else:
             members |= {"tensors": {}, "values": _pack_holders(self.values), "catalog": self.catalog.to_json()}
+
+        # The closing brace is cut off, so that the seal can be added as the last member.
         text = json.dumps(members, default=_members, separators=(",", ":"))[:-1]
         return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
 
@@ -165,12 +167,18 @@ class Manifest:
                     f"manifest format {value['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
                 )
             _check_seal(text)
-            known = {f.name: value[f.name] for f in fields(cls) if f.name in value and f.name != "catalog"}
-            known["files"] = [ShardFile(**f) for f in known["files"]]
+
+            known = {
+                declared.name: value[declared.name]
+                for declared in fields(cls)
+                if declared.name in value and declared.name != "catalog"
+            }
+            known["files"] = [ShardFile(**file) for file in known["files"]]
             known["tensors"] = {
                 name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
                 for name, t in (known["tensors"] if tensors else {}).items()
             }
+
             if value["format"] == OMITTING_FORMAT:
                 known["omitted"] = Omitted(**value["omitted"])
             if value["format"] != LISTING_FORMAT:
@@ -213,8 +221,8 @@ def find_chunk(file: str, index: FileIndex, name: str, piece: Piece) -> Chunk:
 
 
 def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
-    """The tensors without their chunks."""
-    tensors = {name: TensorEntry(one.dtype, one.shape, []) for name, one in catalog.shared.items()}
+    """Return the tensors without their chunks. For a `rank`, list one own copy per layout, preferably its own."""
+    tensors = {name: TensorEntry(listing.dtype, listing.shape, []) for name, listing in catalog.shared.items()}
     holders: dict[int, set[int]] = {}
     for name, listings in catalog.per_rank.items():
         for dtype, shape, layout in listings:
@@ -224,7 +232,9 @@ def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
                     holders[layout] = {piece.rank for piece in catalog.pieces(layout)}
                 else:
                     holders[layout] = {rank if any(run.of_rank(rank) for run in runs) else runs[0].rank}
-            tensors |= {per_rank_name(name, one): TensorEntry(dtype, shape, []) for one in sorted(holders[layout])}
+            tensors |= {
+                per_rank_name(name, holder): TensorEntry(dtype, shape, []) for holder in sorted(holders[layout])
+            }
     return tensors
 
 
@@ -249,7 +259,7 @@ def _members(value: Any) -> dict[str, Any]:
 
 @cache
 def _field_names(kind: type) -> tuple[str, ...]:
-    return tuple(one.name for one in fields(kind))
+    return tuple(declared.name for declared in fields(kind))
 
 
 def _drop_tensors(text: str) -> str:
@@ -322,11 +332,11 @@ def claims(directory: StoragePath) -> dict[int, int | None]:
 
     Raises OSError, because a failed read must not change which checkpoints are valid.
     """
-    found: dict[int, int | None] = {}
+    resume_steps: dict[int, int | None] = {}
     for attempt in claimed_by(directory):
         with contextlib.suppress(FileNotFoundError):  # archived concurrently
-            found[attempt] = _resumed_from(get_storage(directory).read(claim_file(directory, attempt)))
-    return found
+            resume_steps[attempt] = _resumed_from(get_storage(directory).read(claim_file(directory, attempt)))
+    return resume_steps
 
 
 def claimed_by(directory: StoragePath) -> list[int]:
@@ -364,8 +374,8 @@ def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> 
 
 def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:
     """Record a failed verification, so that `scan` reports the checkpoint as corrupt. Raises OSError."""
-    made = {"attempt": manifest.attempt, "saved_at": manifest.saved_at}
-    get_storage(folder).write(_marker_path(folder, manifest.step), json_bytes({**made, "reason": reason}))
+    identity = {"attempt": manifest.attempt, "saved_at": manifest.saved_at}
+    get_storage(folder).write(_marker_path(folder, manifest.step), json_bytes({**identity, "reason": reason}))
 
 
 def unmark_damaged(folder: StoragePath, step: int) -> None:
@@ -381,12 +391,12 @@ def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
     """Return the damage markers by step. A marker does not apply to a later save of the same step."""
     place = directory / CONTROL / "damaged"
     store = get_storage(directory)
-    found: dict[int, dict[str, Any]] = {}
+    markers: dict[int, dict[str, Any]] = {}
     for name in store.files(place):
         if match := _DAMAGED.fullmatch(name):
             with contextlib.suppress(OSError, ValueError):
-                found[int(match[1])] = dict(json.loads(store.read(place / name)))
-    return found
+                markers[int(match[1])] = dict(json.loads(store.read(place / name)))
+    return markers
 
 
 def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
@@ -398,16 +408,18 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
     folders = [(name, parse_step(name)) for name in get_storage(directory).folders(directory)]
     if not folders:
         return []
+
     claimed = claims(directory)
     marks = _damaged(directory)
-    found = [
+    checkpoints = [
         _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
     ]
-    finished = [checkpoint for checkpoint in found if not _is_unfinished(checkpoint)]
+    finished = [checkpoint for checkpoint in checkpoints if not _is_unfinished(checkpoint)]
     return sorted(finished, key=_order_of, reverse=True)
 
 
 def _is_unfinished(checkpoint: CheckpointInfo) -> bool:
+    """Whether it is a save that is written in place, and has not been committed."""
     if checkpoint.manifest is not None or checkpoint.trouble is not None or not parse_prefix(checkpoint.path.name):
         return False
     return checkpoint.state == "partial" or not has_manifest(checkpoint.path)
@@ -438,13 +450,16 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
 
     `job` restricts the search to that job. A checkpoint with a transient read error counts as complete.
     """
-    own = parse_step(place.name)
-    if own is None:
-        found = scan(place, tensors=False)
+    step_in_name = parse_step(place.name)
+    if step_in_name is None:
+        checkpoints = scan(place, tensors=False)
     else:
-        found = [_inspect(place, own, {}, _damaged(place.parent), tensors=False)]
+        checkpoints = [_inspect(place, step_in_name, {}, _damaged(place.parent), tensors=False)]
+
     steps = [
-        f.step for f in found if f.trouble or (f.state == "complete" and f.manifest and job in (None, f.manifest.job))
+        f.step
+        for f in checkpoints
+        if f.trouble or (f.state == "complete" and f.manifest and job in (None, f.manifest.job))
     ]
     return max(steps, default=None)
 
@@ -486,6 +501,7 @@ def _inspect(
     *,
     tensors: bool,
 ) -> CheckpointInfo:
+    """Determine a folder's state from its manifest, its files' sizes, the damage `marks` and the claims."""
     try:
         manifest = read_outline(folder, tensors=tensors)
         sizes = get_storage(folder).files(folder)
@@ -497,6 +513,7 @@ def _inspect(
         return CheckpointInfo(folder, step, "corrupt", str(error))
     except OSError as error:
         return CheckpointInfo(folder, step, "corrupt", str(error), trouble=error)
+
     for shard in manifest.files:
         size = sizes.get(shard.path)
         if size is None:
@@ -505,12 +522,15 @@ def _inspect(
             return CheckpointInfo(
                 folder, step, "corrupt", f"{shard.path} has {size} bytes, not {shard.bytes}", manifest
             )
+
     mark = marks.get(manifest.step, {})
     if (mark.get("attempt"), mark.get("saved_at")) == (manifest.attempt, manifest.saved_at):
         return CheckpointInfo(folder, step, "corrupt", str(mark.get("reason")), manifest)
-    late = overtaken_by(manifest.attempt, manifest.step, claimed)
-    if late is not None:
-        return CheckpointInfo(folder, step, "overtaken", f"attempt {late} resumed from an older step", manifest)
+    later_attempt = overtaken_by(manifest.attempt, manifest.step, claimed)
+    if later_attempt is not None:
+        return CheckpointInfo(
+            folder, step, "overtaken", f"attempt {later_attempt} resumed from an older step", manifest
+        )
     return CheckpointInfo(folder, manifest.step, "complete", "", manifest)
 
 

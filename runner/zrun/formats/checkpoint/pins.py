@@ -16,11 +16,11 @@ from zrun.formats.checkpoint.manifest import CONTROL, CheckpointInfo, folder_nam
 _PIN: Final = re.compile(r"step-(\d{6,})\.json")
 
 
-def pin(directory: StoragePath, found: CheckpointInfo, at: str) -> None:
+def pin(directory: StoragePath, checkpoint: CheckpointInfo, at: str) -> None:
     """Pin a checkpoint. `at` is an informational timestamp. Raises OSError."""
-    job = found.manifest.job if found.manifest else None
-    content = json_bytes({"step": found.step, "job": job, "at": at})
-    get_storage(directory).write(_pin_path(directory, found.step), content)
+    job = checkpoint.manifest.job if checkpoint.manifest else None
+    content = json_bytes({"step": checkpoint.step, "job": job, "at": at})
+    get_storage(directory).write(_pin_path(directory, checkpoint.step), content)
 
 
 def unpin(directory: StoragePath, step: int) -> bool:
@@ -32,17 +32,17 @@ def _pin_path(directory: StoragePath, step: int) -> StoragePath:
     return directory / CONTROL / "pins" / f"{folder_name(step)}.json"
 
 
-def pinned(directory: StoragePath, found: Sequence[CheckpointInfo]) -> set[int]:
-    """Return the pinned steps among `found`. To be safe, an unreadable pin counts."""
+def pinned(directory: StoragePath, checkpoints: Sequence[CheckpointInfo]) -> set[int]:
+    """Return the pinned steps among `checkpoints`. To be safe, an unreadable pin counts."""
     folder = directory / CONTROL / "pins"
-    steps = {f.step: f for f in found}
-    result: set[int] = set()
+    by_step = {checkpoint.step: checkpoint for checkpoint in checkpoints}
+    pinned_steps: set[int] = set()
     for name in get_storage(folder).files(folder):
         match = _PIN.fullmatch(name)
-        one = steps.get(int(match[1])) if match else None
+        one = by_step.get(int(match[1])) if match else None
         if one is not None and _read_job(folder / name) in {None, one.manifest.job if one.manifest else None}:
-            result.add(one.step)
-    return result
+            pinned_steps.add(one.step)
+    return pinned_steps
 
 
 def _read_job(entry: StoragePath) -> str | None:

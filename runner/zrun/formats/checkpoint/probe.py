@@ -23,16 +23,19 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 SIGN: Final = "nonce-"
+"""The prefix of a marker's name."""
 _AGAIN_S: Final = 0.3
 
 
 def _scan(place: StoragePath) -> dict[str, Any]:
     store = get_storage(place)
-    own = place / CONTROL / f"looked-{secrets.token_hex(6)}"
-    made = [one.manifest for one in scan(place, tensors=False) if one.manifest]
-    store.write(own, b"here\n")
-    store.remove(own)
-    return {"made": [{"job": one.job, "name": one.name, "saved_at": one.saved_at} for one in made]}
+    test_file = place / CONTROL / f"looked-{secrets.token_hex(6)}"
+    manifests = [checkpoint.manifest for checkpoint in scan(place, tensors=False) if checkpoint.manifest]
+    store.write(test_file, b"here\n")
+    store.remove(test_file)
+    return {
+        "made": [{"job": manifest.job, "name": manifest.name, "saved_at": manifest.saved_at} for manifest in manifests]
+    }
 
 
 def _leave(place: StoragePath, name: str) -> dict[str, Any]:
@@ -58,9 +61,9 @@ _ACTS: Final[dict[str, Callable[..., dict[str, Any]]]] = {"scan": _scan, "leave"
 
 
 def main() -> None:
-    act, url, *rest = sys.argv[1:]
+    action, url, *rest = sys.argv[1:]
     try:
-        answer = _ACTS[act](parse_location(url), *rest)
+        answer = _ACTS[action](parse_location(url), *rest)
     except StoreError as error:
         answer = {"error": str(error), "hint": error.hint}
     except OSError as error:
@@ -70,8 +73,8 @@ def main() -> None:
 
 def parse_result(text: str, stderr: str) -> dict[str, Any]:
     """Parse the probe's output. If it has no result, return an error with the last line of its stderr."""
-    if found := next(parse_objects(reversed(text.splitlines())), None):
-        return found
+    if answer := next(parse_objects(reversed(text.splitlines())), None):
+        return answer
     lines = stderr.strip().splitlines() or ["no output"]
     return {"error": f"the storage check failed: {lines[-1][:300]}", "hint": ""}
 

@@ -47,18 +47,22 @@ class Leftover:
 
 
 def plan_pruning(
-    directory: StoragePath, found: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
+    directory: StoragePath, checkpoints: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
 ) -> list[RetentionDecision]:
     """Apply the retention policy, taking pins, readers, claims and added files into account. Raises OSError."""
     claimed = claims(directory)
     store = get_storage(directory)
-    needed = ProtectedSteps(
-        pinned=pins.pinned(directory, found),
-        being_read={f.step for f in found if f.manifest is not None and store.being_read(f.path)},
+    protected = ProtectedSteps(
+        pinned=pins.pinned(directory, checkpoints),
+        being_read={
+            checkpoint.step
+            for checkpoint in checkpoints
+            if checkpoint.manifest is not None and store.being_read(checkpoint.path)
+        },
         # An attempt that started from scratch also claims step 0, which needs no protection.
         resumed_from={base} if (base := newest_resume_step(claimed)) else set(),
     )
-    return retention.apply_policy(found, keep, needed, damaged_too=damaged_too, changes_of=_describe_changes)
+    return retention.apply_policy(checkpoints, keep, protected, damaged_too=damaged_too, changes_of=_describe_changes)
 
 
 def _describe_changes(checkpoint: CheckpointInfo) -> str:
@@ -90,8 +94,8 @@ def select_deletable(
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
     """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
-    gone = sorted((fate for fate in decided if not fate.keep), key=lambda fate: fate.found.step)
-    return [fate for fate in gone if remove(directory, fate.found.path)]
+    expired = sorted((decision for decision in decided if not decision.keep), key=lambda decision: decision.found.step)
+    return [decision for decision in expired if remove(directory, decision.found.path)]
 
 
 def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
@@ -108,9 +112,10 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
         return False
     if not isinstance(directory, Path) or not isinstance(entry, Path):
         store = get_storage(entry)
-        there = store.exists(entry)
+        existed = store.exists(entry)
         store.remove_all(entry)
-        return there
+        return existed
+
     with read_lock.lock_exclusive(entry) as free:
         if not free:
             return False
@@ -123,6 +128,7 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
                 raise
             target = None  # a full disk has no room for the trash
         if target is None:
+            # Without its manifest, the folder stops being a checkpoint before its other files go.
             (entry / MANIFEST).unlink(missing_ok=True)
     shutil.rmtree(target or entry, ignore_errors=True)
     return True
@@ -145,6 +151,7 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
             moves.remove_files(entry)
     elif not reason:
         remove(directory, entry)
+
     if reason:
         warn(f"an outdated checkpoint is kept as {place}, because {reason}")
     return not reason
@@ -158,12 +165,13 @@ def set_aside(directory: Path, entry: Path) -> Path:
 
 
 def _move_to_trash(directory: Path, entry: Path) -> Path | None:
-    """Return None if the file system cannot rename it."""
+    """Return the entry's path in the trash, or None if the file system cannot rename it."""
     target = make_control_dir(directory, "trash") / f"{entry.name}.{secrets.token_hex(3)}"
     return target if moves.try_rename(entry, target) else None
 
 
 def _empty(trash: Path) -> bool:
+    """Delete an entry of the trash unless it has a reader or added files. Return whether it was deleted."""
     if read_lock.being_read(trash) or find_added(trash):
         return False
     shutil.rmtree(trash, ignore_errors=True)
@@ -180,32 +188,34 @@ def make_control_dir(directory: Path, name: str) -> Path:
 def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
     """(folder, step, attempt) of checkpoints that are being written or were never finished."""
     store = get_storage(directory)
-    found: list[tuple[StoragePath, int, int]] = []
+    saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        if named := parse_prefix(name):
+        if step_and_attempt := parse_prefix(name):
             if not has_manifest(entry):
-                found.append((entry, *named))
+                saves.append((entry, *step_and_attempt))
         elif match := UNFINISHED.fullmatch(name):
-            found.append((entry, int(match[1]), int(match[2])))
-    return found
+            saves.append((entry, int(match[1]), int(match[2])))
+    return saves
 
 
 def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     """List the leftovers. A save in progress is included, and differs only by its age."""
     newest = max(claims(directory), default=0)
-    found: list[Leftover] = []
+    remains: list[Leftover] = []
     for entry, _, attempt in unfinished(directory):
-        by = "is over" if attempt < newest else "may be writing it"
-        found.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {by}", now_unix))
-    for name, what in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
+        attempt_state = "is over" if attempt < newest else "may be writing it"
+        remains.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {attempt_state}", now_unix))
+
+    for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
         if isinstance(directory, Path):
             folder = directory / CONTROL / name
             entries = sorted(folder.iterdir()) if folder.is_dir() else []
-            found += [_leftover(entry, what, now_unix) for entry in entries]
+            remains += [_leftover(entry, description, now_unix) for entry in entries]
+
     if (store := frozen_store.find_unused(directory)) is not None:
-        found.append(_leftover(store, "frozen weights that no checkpoint refers to", now_unix))
-    return found
+        remains.append(_leftover(store, "frozen weights that no checkpoint refers to", now_unix))
+    return remains
 
 
 def clear(directory: StoragePath, leftover: Leftover) -> bool:
@@ -224,8 +234,8 @@ def empty_trash(directory: StoragePath) -> None:
         _empty(entry)
 
 
-def _leftover(entry: StoragePath, what: str, now_unix: float) -> Leftover:
+def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:
     size, changed = get_storage(entry).contents(entry)
     if added := find_added(entry):
-        what = f"{what}, but {describe_added(added)}"
-    return Leftover(entry, what, size, max(0.0, now_unix - changed))
+        description = f"{description}, but {describe_added(added)}"
+    return Leftover(entry, description, size, max(0.0, now_unix - changed))

@@ -45,76 +45,82 @@ class RetentionDecision:
 
 
 def apply_policy(
-    found: Sequence[CheckpointInfo],
+    checkpoints: Sequence[CheckpointInfo],
     keep: RetentionPolicy,
     needed: ProtectedSteps,
     *,
     damaged_too: bool = False,
     changes_of: Callable[[CheckpointInfo], str] = lambda _: "",
 ) -> list[RetentionDecision]:
-    """Decide on each of `found`, which must be sorted newest first. A save at a preemption is not special.
+    """Decide on each of `checkpoints`, which must be sorted newest first. A save at a preemption is not special.
+
+    There are two questions for each: does the policy want it, and if not, does deletion.py allow it to go?
 
     Only complete checkpoints count towards the policy. Partial and corrupt ones are kept for inspection unless
     `damaged_too` is set. `changes_of` describes the files that someone has added to a checkpoint.
     """
-    complete = [f for f in found if f.state == "complete"]
-    newest = {id(f): place for place, f in enumerate(complete)}
-    healthy = {id(f) for f in _before_bad_loss(complete)}
-    decided: list[RetentionDecision] = []
-    for checkpoint in found:
-        ground: Successor | Occasion | None = find_successor(found)
-        wanted = ""
+    complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
+    newer_counts = {id(checkpoint): newer_count for newer_count, checkpoint in enumerate(complete)}
+    healthy = {id(checkpoint) for checkpoint in _before_bad_loss(complete)}
+
+    decisions: list[RetentionDecision] = []
+    for checkpoint in checkpoints:
+        ground: Successor | Occasion | None = find_successor(checkpoints)
+        policy_reason = ""
         if checkpoint.state == "complete":
-            wanted = _retention_reason(checkpoint.step, newest[id(checkpoint)], keep)
+            policy_reason = _retention_reason(checkpoint.step, newer_counts[id(checkpoint)], keep)
             if checkpoint.step in needed.resumed_from:
-                wanted = "the newest attempt resumed from it"
-            elif not wanted and id(checkpoint) in healthy:
-                wanted = "from before the loss was non-finite"
+                policy_reason = "the newest attempt resumed from it"
+            elif not policy_reason and id(checkpoint) in healthy:
+                policy_reason = "from before the loss was non-finite"
         elif damaged_too:
             ground = Occasion.USER_COMMAND
         elif checkpoint.state != "overtaken":
-            wanted = f"{checkpoint.state}, kept for inspection"
+            policy_reason = f"{checkpoint.state}, kept for inspection"
 
         state = SavedState(
             checkpoint.step,
             is_readable=checkpoint.trouble is None,
             is_being_read=checkpoint.step in needed.being_read,
             is_pinned=checkpoint.step in needed.pinned,
-            changes="" if wanted else changes_of(checkpoint),
+            changes="" if policy_reason else changes_of(checkpoint),
         )
-        reason = wanted
-        if not wanted or state.is_pinned or state.is_being_read:
+        reason = policy_reason
+        # A pin or a reader is given as the reason even if the policy wants the checkpoint too.
+        if not policy_reason or state.is_pinned or state.is_being_read:
             reason = find_reason_to_keep(state, ground)
+
         if reason:
-            decided.append(RetentionDecision(checkpoint, True, reason, has_added_files=reason == state.changes))
+            decisions.append(RetentionDecision(checkpoint, True, reason, has_added_files=reason == state.changes))
         else:
-            decided.append(RetentionDecision(checkpoint, False, _deletion_reason(checkpoint, keep)))
-    return decided
+            decisions.append(RetentionDecision(checkpoint, False, _deletion_reason(checkpoint, keep)))
+    return decisions
 
 
-def find_successor(found: Sequence[CheckpointInfo]) -> Successor | None:
-    """Return the first complete checkpoint of `found`, which must be sorted newest first."""
-    return next((Successor(checkpoint.step) for checkpoint in found if checkpoint.state == "complete"), None)
+def find_successor(checkpoints: Sequence[CheckpointInfo]) -> Successor | None:
+    """Return the newest complete one of `checkpoints`, which must be sorted newest first."""
+    return next((Successor(checkpoint.step) for checkpoint in checkpoints if checkpoint.state == "complete"), None)
 
 
 def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
-    """The newest checkpoints with a finite loss, unless the newest of all is one.
+    """Return the checkpoints to go back to if the loss has become non-finite. `complete` has the newest first.
 
-    After a restart the loss may be unknown at first, so such checkpoints do not take the place of these.
+    After a restart the loss may be unknown at first. Such checkpoints do not take the place of one with a finite loss.
     """
-    losses = [one.manifest.finite_loss if one.manifest else None for one in complete]
-    if True in losses:
-        first = losses.index(True)
+    is_finite = [checkpoint.manifest.finite_loss if checkpoint.manifest else None for checkpoint in complete]
+    if True in is_finite:
+        first = is_finite.index(True)
         return list(complete[first : first + BEFORE_BAD_LOSS]) if first else []
-    if False in losses:
-        return list(complete[len(losses) - losses[::-1].index(False) :][:BEFORE_BAD_LOSS])
+    if False in is_finite:
+        return list(complete[len(is_finite) - is_finite[::-1].index(False) :][:BEFORE_BAD_LOSS])
     return []
 
 
-def _retention_reason(step: int, place: int, keep: RetentionPolicy) -> str:
-    if place == 0:
+def _retention_reason(step: int, newer_count: int, keep: RetentionPolicy) -> str:
+    """Return why the policy wants a checkpoint that `newer_count` complete ones follow, or "" if it does not."""
+    if newer_count == 0:
         return "the last good one"
-    if place < keep.last:
+    if newer_count < keep.last:
         return f"one of the last {keep.last}"
     # Step 0 is a multiple of every interval, but is not worth keeping for that reason.
     if keep.every and step and step % keep.every == 0:
@@ -122,8 +128,8 @@ def _retention_reason(step: int, place: int, keep: RetentionPolicy) -> str:
     return ""
 
 
-def _deletion_reason(one: CheckpointInfo, keep: RetentionPolicy) -> str:
-    if one.state != "complete":
-        return f"{one.state}: {one.reason}"
+def _deletion_reason(checkpoint: CheckpointInfo, keep: RetentionPolicy) -> str:
+    if checkpoint.state != "complete":
+        return f"{checkpoint.state}: {checkpoint.reason}"
     rule = f"not among the last {max(1, keep.last)}"
     return f"{rule}, not a multiple of {keep.every}" if keep.every else rule

@@ -71,11 +71,11 @@ def parse_header(path: Path) -> Header:
             (length,) = struct.unpack("<Q", file.read(8))
             if length > min(HEADER_LIMIT, size - 8):
                 raise CheckpointError(f"{path.name}: header of {length} bytes in a file of {size}")
-            value = json.loads(file.read(length))
-        metadata, begin = value.pop("__metadata__", None) or {}, 8 + length
+            header = json.loads(file.read(length))
+        metadata, begin = header.pop("__metadata__", None) or {}, 8 + length
         tensors = {
             name: HeaderEntry(str(t["dtype"]), [int(n) for n in t["shape"]], begin + int(a), begin + int(b))
-            for name, t in value.items()
+            for name, t in header.items()
             for a, b in [t["data_offsets"]]
         }
         return Header(tensors, {str(k): str(v) for k, v in metadata.items()}, range(begin, size))
@@ -85,18 +85,24 @@ def parse_header(path: Path) -> Header:
 
 def sort_entries(entries: Iterable[Entry]) -> list[Entry]:
     """Sort by descending element size, then by name, so that every tensor is aligned."""
-    return sorted(entries, key=lambda e: (-ITEM_BYTES.get(e.dtype, 1), e.name))
+    return sorted(entries, key=lambda entry: (-ITEM_BYTES.get(entry.dtype, 1), entry.name))
 
 
 def encode_header(ordered: Iterable[Entry], metadata: Mapping[str, str]) -> bytes:
     """Return the deterministic header for these tensors, whose data must follow without gaps."""
-    value: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
-    at = 0
+    header: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
+    offset = 0
     for entry in ordered:
-        value[entry.name] = {"dtype": entry.dtype, "shape": entry.shape, "data_offsets": [at, at + entry.bytes]}
-        at += entry.bytes
-    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+        header[entry.name] = {
+            "dtype": entry.dtype,
+            "shape": entry.shape,
+            "data_offsets": [offset, offset + entry.bytes],
+        }
+        offset += entry.bytes
+
+    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    # Pad the header, so that the data starts at an aligned offset.
     text += b" " * (-(8 + len(text)) % _ALIGN)
     if len(text) > HEADER_LIMIT:
-        raise CheckpointError(f"{len(value)} tensors need a header of {len(text)} bytes; the format allows 100 MB")
+        raise CheckpointError(f"{len(header)} tensors need a header of {len(text)} bytes; the format allows 100 MB")
     return struct.pack("<Q", len(text)) + text

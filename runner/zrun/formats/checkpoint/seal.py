@@ -107,11 +107,12 @@ def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
                 return f"{file.path} is missing"
             if size != file.bytes:
                 return f"{file.path} has {size} bytes, not {file.bytes}"
+
         if deep:
             paths = [checkpoint / file.path if reads.is_folder(checkpoint) else checkpoint for file in seal.files]
             with ThreadPoolExecutor(_THREADS) as pool:
-                for file, whole in zip(seal.files, pool.map(_is_intact, paths, seal.files), strict=True):
-                    if not whole:
+                for file, is_intact in zip(seal.files, pool.map(_is_intact, paths, seal.files), strict=True):
+                    if not is_intact:
                         return f"{file.path}: digest mismatch: the data is corrupt"
     except reads.ABSENT as error:
         return f"{error.filename or checkpoint}: {error.strerror or error}"
@@ -138,10 +139,10 @@ def _seal_file(checkpoint: Path, file: Path) -> SealedFile:
         os.fsync(opened.fileno())
     size = file.stat().st_size
     algorithm = digests.choose_algorithm(size)
-    taken = digests.start(algorithm)
-    _read(file, taken.update)
+    hasher = digests.start(algorithm)
+    _read(file, hasher.update)
     name = file.name if file == checkpoint else file.relative_to(checkpoint).as_posix()
-    return SealedFile(name, size, f"{algorithm}:{taken.hexdigest()}")
+    return SealedFile(name, size, f"{algorithm}:{hasher.hexdigest()}")
 
 
 def _is_intact(path: Path, file: SealedFile) -> bool:
@@ -154,8 +155,8 @@ def _is_intact(path: Path, file: SealedFile) -> bool:
 def _read(file: Path, update: Callable[[memoryview], None]) -> None:
     buffer = memoryview(bytearray(_BLOCK))
     with file.open("rb", buffering=0) as handle:
-        while got := handle.readinto(buffer):
-            update(buffer[:got])
+        while count := handle.readinto(buffer):
+            update(buffer[:count])
 
 
 def _digest(content: dict[str, Any]) -> str:

@@ -83,17 +83,19 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
             raise
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             return VerifyResult(folder, None, 0, [_describe(MANIFEST, error)])
+
         pool = stack.enter_context(ThreadPoolExecutor(threads or cores(), "zrun-verify"))
         advance = serialize_callback(on_bytes)
-        unread: dict[str, str] = {}
+        index_problems: dict[str, str] = {}
         try:
-            manifest = manifest.with_chunks(partial(_read_index, place, unread))
+            manifest = manifest.with_chunks(partial(_read_index, place, index_problems))
         except StoreError:
             raise
         except CheckpointError as error:
             return VerifyResult(folder, manifest, manifest.bytes, [str(error)])
-        problems = list(unread.values()) or check_coverage(manifest)
-        pieces, files = _chunks_of(manifest), [shard for shard in manifest.files if shard.path not in unread]
+        problems = list(index_problems.values()) or check_coverage(manifest)
+
+        pieces, files = _chunks_of(manifest), [shard for shard in manifest.files if shard.path not in index_problems]
         for start in range(0, len(files), MAX_OPEN_FILES):
             place.close_files()
             batch = files[start : start + MAX_OPEN_FILES]
@@ -127,17 +129,18 @@ def _start_file(
     if handle is None or problem:
         return lambda: [problem]
     futures = [pool.submit(_verify_chunks, handle, shard, batch, advance) for batch in _batch_chunks(chunks)]
-    rest = pool.submit(_verify_header, handle, shard, chunks, advance)
+    header_check = pool.submit(_verify_header, handle, shard, chunks, advance)
 
     def collect() -> list[str]:
-        inside = [message for future in futures for message in future.result()]
-        outside = rest.result()  # always awaited, because the file is closed next
-        return inside or outside
+        chunk_problems = [message for future in futures for message in future.result()]
+        header_problems = header_check.result()  # always awaited, because the file is closed next
+        return chunk_problems or header_problems
 
     return collect
 
 
 def serialize_callback(on_bytes: Advance | None) -> Advance:
+    """Return a function that several threads may call, and that calls `on_bytes` under a lock."""
     if on_bytes is None:
         return lambda _: None
     lock = threading.Lock()
@@ -195,11 +198,11 @@ def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
 
 def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advance: Advance) -> list[str]:
     """Verify the header, and that the tensors cover the rest of the file."""
-    head = chunks[0][2].start if chunks else shard.bytes
-    ends = [head, *(chunk.end for _, _, chunk in chunks)]
+    header_end = chunks[0][2].start if chunks else shard.bytes
+    ends = [header_end, *(chunk.end for _, _, chunk in chunks)]
     begins = [*(chunk.start for _, _, chunk in chunks), shard.bytes]
     try:
-        if ends == begins and digest(file, 0, head, shard.digest, advance):
+        if ends == begins and digest(file, 0, header_end, shard.digest, advance):
             return []
     except StoreError:
         raise
@@ -212,12 +215,12 @@ def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance
     problems: list[str] = []
     for name, _, chunk in batch:
         try:
-            right = digest(file, chunk.start, chunk.end, chunk.digest, advance)
+            is_intact = digest(file, chunk.start, chunk.end, chunk.digest, advance)
         except StoreError:
             raise
         except (OSError, ValueError) as error:
             return [*problems, _describe(f"{shard.path}: {name}", error)]
-        if not right:
+        if not is_intact:
             problems.append(f"{shard.path}: {name}: digest mismatch in bytes {chunk.start} to {chunk.end}")
     return problems
 
@@ -250,6 +253,7 @@ def check_coverage(manifest: Manifest) -> list[str]:
 
 
 def _fits(tensor: TensorEntry, chunk: Chunk, file_bytes: int) -> bool:
+    """Whether the chunk lies within its tensor and its file, and has as many bytes as its shape needs."""
     inside = len(chunk.offsets) == len(chunk.shape) == len(tensor.shape) and all(
         offset >= 0 and size >= 0 and offset + size <= whole
         for offset, size, whole in zip(chunk.offsets, chunk.shape, tensor.shape, strict=False)

@@ -55,7 +55,7 @@ def _numbers(directory: Path, pattern: re.Pattern[str]) -> list[int]:
         names = [] if directory.is_symlink() else [entry.name for entry in directory.iterdir()]
     except OSError:
         return []
-    return sorted(int(found[1]) for name in names if (found := pattern.fullmatch(name)))
+    return sorted(int(match[1]) for name in names if (match := pattern.fullmatch(name)))
 
 
 def severity(line: Line) -> int:
@@ -92,26 +92,31 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
         file = os.fdopen(open_plain(path), "rb")
     except OSError:
         return  # the log does not exist yet or was just removed
+
     with file:
         size = file.seek(0, 2)
         at = size if end is None else min(size, end)
         lowest = 0 if most is None else max(0, at - most)
+
         pending: list[bytes] = []  # the pieces of a line whose beginning is not read yet, last first
-        begun = False
+        has_seen_newline = False
         while at > lowest:
             start = max(lowest, at - _BLOCK)
             file.seek(start)
             head, *lines = file.read(at - start).split(b"\n")
             at = start
+
             if lines:
                 pending.append(lines.pop())
-                if begun:
+                # What follows the file's last newline is the unterminated line.
+                if has_seen_newline:
                     yield b"".join(reversed(pending))
-                begun = True
+                has_seen_newline = True
                 yield from reversed(lines)
                 pending = []
             pending.append(head)
-        if begun and lowest == 0:
+        # The rest is a whole line only if the start of the file was reached.
+        if has_seen_newline and lowest == 0:
             yield b"".join(reversed(pending))
 
 
@@ -119,17 +124,17 @@ def tail(
     path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None, most: int | None = None
 ) -> list[Line]:
     """The last `count` lines that `keep` takes (None = all), oldest first; stops before lines older than `oldest`."""
-    found: list[Line] = []
+    lines: list[Line] = []
     for raw in read_backwards(path, end, most):
-        if count is not None and len(found) >= count:
+        if count is not None and len(lines) >= count:
             break
         line = parse(raw)
         if oldest and str(line.get("ts") or oldest) < oldest:
             break
         if keep(line):
-            found.append(line)
-    found.reverse()
-    return found
+            lines.append(line)
+    lines.reverse()
+    return lines
 
 
 def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> list[Line]:
@@ -152,20 +157,22 @@ def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> lis
 
 
 def _find_error_offsets(file: Any) -> Iterator[int]:
-    """Yield the offsets of lines that may be errors, using a block search."""
-    signs = _SPACED if b'": ' in file.readline() else _COMPACT
-    at = 0
+    """Yield the offsets of lines that may be errors. Searching the bytes is much faster than parsing each line."""
+    # The first line shows whether this file's JSON has spaces.
+    patterns = _SPACED if b'": ' in file.readline() else _COMPACT
+    block_offset = 0
     rest = b""
     while True:
-        file.seek(at + len(rest))
+        file.seek(block_offset + len(rest))
         block = rest + file.read(_SEARCHED)
         if len(block) == len(rest):
             return
-        whole = block.rfind(b"\n") + 1
+
+        lines_end = block.rfind(b"\n") + 1
         begin = 0
-        while places := [place for sign in signs if (place := block.find(sign, begin, whole)) >= 0]:
+        while places := [place for sign in patterns if (place := block.find(sign, begin, lines_end)) >= 0]:
             found = min(places)
-            yield at + block.rfind(b"\n", 0, found) + 1
+            yield block_offset + block.rfind(b"\n", 0, found) + 1
             begin = block.find(b"\n", found) + 1
-        at = at + whole
-        rest = block[whole:]
+        block_offset = block_offset + lines_end
+        rest = block[lines_end:]

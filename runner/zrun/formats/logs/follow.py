@@ -1,6 +1,7 @@
-"""Follows a growing log without repeating or missing lines, even if its middle is removed.
+"""Follows a growing log without repeating or missing lines.
 
-The read position has a text form, so that a remote client can resume from it.
+A log that exceeds `logs.max_size` is replaced by a copy without its middle (see gap.py). The read position is therefore
+a logical offset, which that does not change. It has a text form, so that a remote client can resume from it.
 """
 
 import os
@@ -28,7 +29,7 @@ class LogPosition:
 
     @classmethod
     def of(cls, text: str) -> "LogPosition":
-        """Raises ValueError."""
+        """Parse the result of `text`. Raises ValueError."""
         offset, inode, *gap = (int(number) for number in text.split("."))
         if len(gap) != 3 or min(offset, inode, *gap) < 0:
             raise ValueError(text)
@@ -58,6 +59,7 @@ class FileFollower:
             handle = open_plain(self._path)
         except OSError:
             return b""
+
         try:
             self._know(handle)
             at = self.end
@@ -66,15 +68,17 @@ class FileFollower:
                 data += more
         finally:
             os.close(handle)
-        whole = data[: data.rfind(b"\n") + 1]
+
+        complete_lines = data[: data.rfind(b"\n") + 1]
         gap = self.place.gap
-        self.place = LogPosition(gap.offset(at + len(whole)), self.place.inode, gap)
-        return whole
+        self.place = LogPosition(gap.offset(at + len(complete_lines)), self.place.inode, gap)
+        return complete_lines
 
     def _know(self, handle: int) -> None:
-        facts = os.fstat(handle)
-        if facts.st_ino != self.place.inode:
-            self.place = LogPosition(self.place.offset, facts.st_ino, find_gap(handle, facts.st_size))
+        """Look for the gap again if the file has been replaced, which shows in a new inode."""
+        status = os.fstat(handle)
+        if status.st_ino != self.place.inode:
+            self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
 
     def _to_end(self) -> None:
         try:
@@ -94,8 +98,8 @@ def _last_newline(handle: int, size: int) -> int:
     at = size
     while at > 0:
         start = max(0, at - _BLOCK)
-        found = os.pread(handle, at - start, start).rfind(b"\n")
-        if found >= 0:
-            return start + found + 1
+        newline = os.pread(handle, at - start, start).rfind(b"\n")
+        if newline >= 0:
+            return start + newline + 1
         at = start
     return 0

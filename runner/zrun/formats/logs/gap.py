@@ -1,7 +1,8 @@
-"""The gap in a shortened rank log: a marker line that replaces the removed bytes. A log has at most one.
+"""The gap in a shortened rank log.
 
-Shortening shifts the physical offsets, so readers use logical offsets, as if nothing had been removed. After the gap,
-the logical offset is the physical offset plus `Gap.bytes`.
+A log that exceeds `logs.max_size` loses its middle, and one marker line takes the place of the removed bytes. That
+shifts the *physical* offsets of all later lines. So readers remember *logical* offsets, as if nothing had been removed.
+After the gap, the logical offset is the physical offset plus `Gap.bytes`, which the marker line stores as `left_out`.
 """
 
 import json
@@ -11,6 +12,7 @@ from typing import Any, Final
 
 _KEY: Final = b'"left_out": '
 _WIDTH: Final = 20
+"""The number in a marker is padded to this width, because its value depends on the marker's own length."""
 _BLOCK: Final = 1 << 20
 _LONGEST_LINE: Final = 8 << 20
 _MARGIN: Final = 2 * _LONGEST_LINE
@@ -72,7 +74,8 @@ def find_gap(handle: int, size: int) -> Gap:
     return Gap()
 
 
-def _gap_ending(handle: int, end: int, left: int) -> Gap:
-    before = max(0, end - _LONGEST_LINE)
-    begin = os.pread(handle, end - 1 - before, before).rfind(b"\n") + 1
-    return Gap(before + begin, end, left)
+def _gap_ending(handle: int, end: int, shift: int) -> Gap:
+    """Return the gap whose marker line ends at the physical offset `end`."""
+    search_start = max(0, end - _LONGEST_LINE)
+    line_start = os.pread(handle, end - 1 - search_start, search_start).rfind(b"\n") + 1
+    return Gap(search_start + line_start, end, shift)

@@ -37,15 +37,15 @@ def is_mark(data: bytes) -> bool:
 
 def mark_at(chunk: bytes, place: int) -> Mark | None:
     """The marker that begins there, if one does."""
-    found = _MARK.match(chunk, place)
-    return _mark(found) if found is not None else None
+    match = _MARK.match(chunk, place)
+    return _mark(match) if match is not None else None
 
 
 def strip_marks(chunk: bytes) -> tuple[bytes, list[Mark]]:
     """Return the output without markers, and the markers in order."""
     if b"\x1e" not in chunk:
         return chunk, []
-    return _MARK.sub(b"", chunk), [_mark(found) for found in _MARK.finditer(chunk)]
+    return _MARK.sub(b"", chunk), [_mark(match) for match in _MARK.finditer(chunk)]
 
 
 def split_at_messages(chunk: bytes) -> list[bytes]:
@@ -56,10 +56,11 @@ def split_at_messages(chunk: bytes) -> list[bytes]:
 def partial_marker_length(data: bytes) -> int:
     """Return the length of what may be an incomplete marker at the end of `data`."""
     tail = data[-2 * LONGEST :]
-    start = max([len(tail) - LONGEST, *(found.end() for found in _MARK.finditer(tail))])
-    found = _PARTIAL.search(tail, max(0, start))
-    return len(found[0]) if found else 0
+    # Search only after the last complete marker, whose closing byte would look like the start of another.
+    start = max([len(tail) - LONGEST, *(match.end() for match in _MARK.finditer(tail))])
+    partial = _PARTIAL.search(tail, max(0, start))
+    return len(partial[0]) if partial else 0
 
 
-def _mark(found: re.Match[bytes]) -> Mark:
-    return Mark(int(found[1]), found[2].decode("ascii", "replace"), float(found[3]))
+def _mark(match: re.Match[bytes]) -> Mark:
+    return Mark(int(match[1]), match[2].decode("ascii", "replace"), float(match[3]))

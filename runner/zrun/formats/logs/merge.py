@@ -80,15 +80,16 @@ def last_lines(
 
     Lines that `follower` will return are omitted. At most `most` bytes are read from each file.
     """
-    found: list[Line] = []
+    lines: list[Line] = []
     for attempt in reversed(attempts):
-        left = None if count is None else count - len(found)
-        if left == 0:
+        remaining = None if count is None else count - len(lines)
+        if remaining == 0:
             break
+
         tails = [
             logs_files.tail(
                 folder.rank_log(attempt, rank),
-                left,
+                remaining,
                 wanted.takes,
                 oldest=wanted.oldest,
                 most=most,
@@ -97,8 +98,8 @@ def last_lines(
             for rank in wanted.of(logs_files.ranks(folder, attempt))
         ]
         merged = merge_by_time(tails)
-        found = (merged if left is None else merged[-left:]) + found
-    return found
+        lines = (merged if remaining is None else merged[-remaining:]) + lines
+    return lines
 
 
 def first_error(
@@ -110,20 +111,21 @@ def first_error(
     returned instead, which end with zrun's account of its exit.
     """
     for attempt in attempts:
-        there = wanted.of(logs_files.ranks(folder, attempt))
-        causes = [rank for rank in there if (attempt, rank) in named]
-        logs = partial(folder.rank_log, attempt)
-        lines = _from_earliest_error(map(logs, causes), count, wanted)
-        if causes and not lines and not _from_earliest_error(map(logs, causes), 1, Filter()):
-            lines = logs_files.tail(logs(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
-        if lines := lines or _from_earliest_error(map(logs, there), count, wanted):
+        ranks = wanted.of(logs_files.ranks(folder, attempt))
+        causes = [rank for rank in ranks if (attempt, rank) in named]
+        log_of = partial(folder.rank_log, attempt)
+
+        lines = _from_earliest_error(map(log_of, causes), count, wanted)
+        if causes and not lines and not _from_earliest_error(map(log_of, causes), 1, Filter()):
+            lines = logs_files.tail(log_of(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
+        if lines := lines or _from_earliest_error(map(log_of, ranks), count, wanted):
             return lines
     return []
 
 
 def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
-    of_each = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
-    earliest = min(of_each, key=lambda lines: _ts(lines[0])) if of_each else []
+    excerpts = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
+    earliest = min(excerpts, key=lambda lines: _ts(lines[0])) if excerpts else []
     return [line for line in earliest if wanted.takes(line)]
 
 
@@ -136,7 +138,10 @@ def _ts(line: Line) -> str:
 
 
 class Follower:
-    """Follows all logs of a run, including new ranks and attempts. An attempt's lines precede the next one's."""
+    """Follows all logs of a run, including new ranks and attempts. An attempt's lines precede the next one's.
+
+    It keeps a FileFollower for each attempt and rank, and each call of `new` adds those of the logs that have appeared.
+    """
 
     def __init__(
         self, folder: RunFolder, wanted: Filter, attempts: list[int], cursor: str = "", *, newer: bool = True
@@ -160,28 +165,31 @@ class Follower:
 
     def begins_at(self, attempt: int, rank: int) -> int:
         """Return the offset from which this file is followed."""
-        growing = self._files.get(attempt, {}).get(rank)
-        return growing.end if growing is not None else 0
+        follower = self._files.get(attempt, {}).get(rank)
+        return follower.end if follower is not None else 0
 
     def new(self) -> list[Line]:
         """Return the new lines in time order."""
         newest = max(self._files, default=0)
-        found: list[Line] = []
+        lines: list[Line] = []
         for attempt in logs_files.attempts(self._folder):
             if attempt < newest or (attempt > newest and not self._newer):
                 continue
+
             files = self._files.setdefault(attempt, {})
             for rank in self._wanted.of(logs_files.ranks(self._folder, attempt)):
                 files.setdefault(rank, FileFollower(self._folder.rank_log(attempt, rank)))
             most = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
-            found += merge_by_time([list(filter(self._wanted.takes, growing.read(most))) for growing in files.values()])
-        return found
+            lines += merge_by_time(
+                [list(filter(self._wanted.takes, follower.read(most))) for follower in files.values()]
+            )
+        return lines
 
     @property
     def cursor(self) -> str:
         """The read position as text without spaces, from which a new instance can resume."""
         newest = max(self._files, default=0)
-        parts = [f"{rank}:{growing.place.text()}" for rank, growing in self._files.get(newest, {}).items()]
+        parts = [f"{rank}:{follower.place.text()}" for rank, follower in self._files.get(newest, {}).items()]
         return f"{newest}," + ",".join(parts)
 
     def _resume(self, cursor: str) -> None:

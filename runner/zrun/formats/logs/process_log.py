@@ -24,11 +24,11 @@ _FIRST: Final = ("job", "attempt", "node", "rank", "because", "why")
 
 def log_line(program: str, level: str, msg: str, fields: Mapping[str, Any] | None = None) -> str:
     """Format one line, without a newline. Values that JSON cannot represent are converted to text."""
-    given = dict(fields or {})
+    remaining = dict(fields or {})
     now = current_timestamp()
     line: dict[str, Any] = {"ts": now, "level": level, "program": program, "msg": msg}
-    line |= {name: given.pop(name) for name in _FIRST if name in given}
-    line |= {name: value for name, value in given.items() if name not in line}
+    line |= {name: remaining.pop(name) for name in _FIRST if name in remaining}
+    line |= {name: value for name, value in remaining.items() if name not in line}
     try:
         text = json.dumps(line, ensure_ascii=False, default=str)
         text.encode()
@@ -82,9 +82,9 @@ class Renderer:
         self._program = program
 
     def __call__(self, _log: Any, method: str, fields: MutableMapping[str, Any]) -> str:
-        named = {"exception": "error", "warn": "warning", "fatal": "critical"}
+        levels = {"exception": "error", "warn": "warning", "fatal": "critical"}
         msg = str(fields.pop("event", ""))
-        return log_line(self._program, named.get(method, method), msg, fields)
+        return log_line(self._program, levels.get(method, method), msg, fields)
 
 
 def read_tail(path: Path, start: int = 0, most: int = 1 << 16) -> str:
@@ -103,7 +103,7 @@ def format_for_display(text: str) -> str:
     if "msg" not in line:
         return text
     fields = {k: v for k, v in line.items() if k not in {"ts", "level", "program", "msg", "why", "exception"} and v}
-    more = f" ({', '.join(f'{k} {v}' for k, v in fields.items())})" if fields else ""
+    details = f" ({', '.join(f'{name} {value}' for name, value in fields.items())})" if fields else ""
     why = f": {line['why']}" if line.get("why") else ""
     trace = f"\n{line['exception']}" if line.get("exception") else ""
-    return f"{line.get('level', 'info')}: {line['msg']}{why}{more}{trace}"
+    return f"{line.get('level', 'info')}: {line['msg']}{why}{details}{trace}"

@@ -15,6 +15,7 @@ _EVALUATION: Final = frozenset({"eval", "val", "valid", "validation", "test", "d
 @functools.lru_cache(maxsize=1024)
 def loss_priority(name: str) -> int:
     """3 for `loss`, 2 for another training loss, 1 for an evaluation loss, and 0 for any other metric."""
+    # Split names such as `val/loss`, `train_loss` and `KLLoss` into words.
     words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
     if LOSS not in words or words & _NOT_A_LOSS:
         return 0

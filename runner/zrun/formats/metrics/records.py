@@ -80,6 +80,7 @@ def read_records(files: Iterable[Path]) -> Iterator[Record]:
 
 
 def _read_file(path: Path) -> Iterator[Record]:
+    """Yield a node's records without the damaged and the repeated ones."""
     newest: dict[tuple[int, int], Record] = {}
     for record in filter(None, map(Record.parse, _read_lines(path))):
         before = newest.get((record.attempt, record.rank))

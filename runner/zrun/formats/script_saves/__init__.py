@@ -1,1 +1,9 @@
-"""The ledger of the checkpoints that a script writes itself, and what follows from its entries."""
+"""What zrun knows about the checkpoints that a script writes itself.
+
+The ranks record the script's file operations, so that a restart can find the newest complete save:
+
+- `ledger` is that record, and `file_types` classifies the files in it.
+- `history` derives which files exist, and `saves` groups them into saves.
+- `separate_saves` finds the checkpoint among several saves of one step.
+- `kept_files` and `output_folders` move files out of the script's way, and back.
+"""

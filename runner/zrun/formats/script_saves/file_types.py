@@ -40,24 +40,29 @@ class Holds(IntFlag):
 
 
 def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
-    """`trained` has the shapes of the trained tensors, which a copy on the host or in another dtype has too."""
-    found = Holds(0)
+    """Return whether a value that the script saves holds weights, an optimizer's state or both.
+
+    Weights are recognized by shape. `trained` has the shapes of the trained tensors, which a copy on the host or in
+    another dtype has too.
+    """
+    contents = Holds(0)
     shapes = set()
     queue = list[Any]([value])
-    for one in queue:  # grows during the iteration
-        if "param_groups" in (one if isinstance(one, dict) else getattr(one, "__dict__", ())):
-            found |= Holds.OPTIMIZER
-        elif isinstance(one, dict | list | tuple) and len(queue) + len(one) < _MAX_VALUES:
-            queue += one.values() if isinstance(one, dict) else one
-        elif hasattr(type(one), "named_parameters"):
-            found |= Holds.WEIGHTS
-        elif hasattr(type(one), "requires_grad") and not one.is_nested:
-            shapes.add(tuple(one.shape))
+    for member in queue:  # grows during the iteration
+        if "param_groups" in (member if isinstance(member, dict) else getattr(member, "__dict__", ())):
+            contents |= Holds.OPTIMIZER
+        elif isinstance(member, dict | list | tuple) and len(queue) + len(member) < _MAX_VALUES:
+            queue += member.values() if isinstance(member, dict) else member
+        elif hasattr(type(member), "named_parameters"):
+            contents |= Holds.WEIGHTS
+        elif hasattr(type(member), "requires_grad") and not member.is_nested:
+            shapes.add(tuple(member.shape))
     enough = 10 * sum(map(math.prod, shapes & trained)) >= sum(map(math.prod, trained))  # one of several models
-    return found | Holds.WEIGHTS if enough else found
+    return contents | Holds.WEIGHTS if enough else contents
 
 
 def kind_of_name(path: Path) -> Kind:
+    """Classify a file by its name alone."""
     if path.suffix in _STATE_SUFFIXES:
         return Kind.STATE
     if path.suffix not in _DATA_SUFFIXES:
@@ -112,6 +117,7 @@ def _has_its_end(path: Path) -> bool:
         return reads.exists(path.with_name(".metadata"))
     with path.open("rb") as file:
         magic = file.read(2)
+    # torch.save writes a zip archive, which starts with these bytes.
     return reads.is_complete_zip(path) if magic == b"PK" else bool(magic)
 
 

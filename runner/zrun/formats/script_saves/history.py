@@ -38,9 +38,13 @@ Files = dict[Path, SavedFile]
 
 
 def replay(entries: Sequence[Entry]) -> Files:
-    """Files written before the first step are setup artifacts, unless the job has no visible steps at all."""
+    """Return the saved files that exist after all these entries.
+
+    A new file from before the first step belongs to the set-up and is left out, unless the job has no visible steps.
+    """
     has_steps = any(entry["event"] == "stepped" for entry in entries)
     files: Files = {}
+
     for entry in entries:
         match entry["event"]:
             case "written":

@@ -2,6 +2,8 @@
 
 It is the folder STORE in the run directory. A file that cannot get there is kept in FALLBACK, beside its own place.
 A place gets its name only once all of its content is there, so a kill leaves no part of a file under that name.
+
+Here a `path` is where the script has a file, and a `place` is where zrun keeps it.
 """
 
 import os
@@ -39,11 +41,11 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
     Several ranks may call this for the same file. A place that exists is never replaced, so the first of them wins.
     """
     failure = OSError(f"no place for {path}")
-    for place, one in product(candidates, means):
+    for place, transfer in product(candidates, means):
         if not any(map(os.path.lexists, candidates)):
             try:
                 place.parent.mkdir(parents=True, exist_ok=True)
-                one(path, place)
+                transfer(path, place)
             except OSError as error:  # another file system, no room, no hard links, or another rank was first
                 failure = error
     if kept := next(filter(os.path.lexists, candidates), None):
@@ -52,6 +54,7 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
 
 
 def link(path: Path, place: Path) -> None:
+    """Keep a file or a whole folder by hard links, which take no space."""
     if is_folder(path):
         shutil.copytree(path, unfinished := _temporary_name(place), symlinks=True, copy_function=os.link)
         unfinished.rename(place)
@@ -60,6 +63,7 @@ def link(path: Path, place: Path) -> None:
 
 
 def copy(path: Path, place: Path) -> None:
+    """Keep a copy of a file, if the disk has room for two."""
     if shutil.disk_usage(place.parent).free < 2 * path.stat().st_size:  # leave room for the next checkpoint
         raise OSError(f"not enough free space in {place.parent}")
     unfinished = _temporary_name(place)
@@ -71,7 +75,7 @@ def copy(path: Path, place: Path) -> None:
 
 
 def means_against(*, in_place: bool) -> tuple[Means, ...]:
-    """Return those that protect a file from a write `in_place`, or else from a deletion or a rename."""
+    """Return the means that protect a file. A link survives a deletion or a rename, but not a write `in_place`."""
     return (copy,) if in_place else (link, copy)
 
 

@@ -20,7 +20,11 @@ Entry = dict[str, Any]
 
 
 class Ledger:
-    """An entry that cannot be written waits for the next `append`, so a disk that was full for a while loses none."""
+    """One rank's access to the ledger: it appends to its node's file, and reads those of all nodes.
+
+    An entry that cannot be written waits in a queue for the next `append`, so a disk that was full for a while loses
+    none. The `listeners` see each entry at once.
+    """
 
     def __init__(self, node_dir: Path, attempt: int, rank: int, warn: Callable[[str], object] | None = None) -> None:
         self.node_dir = node_dir
@@ -39,6 +43,7 @@ class Ledger:
         entry = {"event": event, "attempt": self.attempt, "rank": self.rank, **fields}
         for listener in self.listeners:
             listener(entry)
+
         self._unwritten.append(f"\n{json.dumps(entry)}".encode())  # the newline ends any truncated line before it
         while True:
             try:

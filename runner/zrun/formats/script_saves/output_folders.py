@@ -1,6 +1,9 @@
 """Renames a job's output folder for the set-up of one attempt, and moves its files back.
 
-The ledger names a folder's place before the rename, and every later step is one rename too. So whoever finds that place
+Some scripts refuse to start if their output folder exists, so they would fail at every restart. zrun then moves the
+folder aside to another name, its *place*, until the script is past that check.
+
+The ledger names the place before the rename, and every later step is one rename too. So whoever finds that place
 finishes the work after a kill: a rank, the agent once the ranks have gone, or the next attempt. They take turns, by a
 lock and a claim in the run directory.
 """
@@ -42,6 +45,7 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
         entries = [entry for entry in ledger.read() if entry.get("place") == str(place)]
         if any(entry["event"] == _BACK or entry["node"] == record["node"] for entry in entries):
             return False  # what has that name now is the new attempt's
+
         ledger.append(_ASIDE, **record)
         if not ledger.is_written:
             raise OSError("zrun cannot record that in the run directory")
@@ -75,9 +79,10 @@ def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path],
             return ""
         ledger.append(_BACK, place=str(place))
         _merge(place, folder, [store / folder.name for store in stores], yields)
+
     message = f"the files of {place.name} are back in {folder}"
-    if used := [str(store) for store in stores if any(path != store for path in kept_files.files_of(store))]:
-        return f"{message}. Where the set-up wrote a file again, the other version is in {' and '.join(used)}"
+    if used_stores := [str(store) for store in stores if any(path != store for path in kept_files.files_of(store))]:
+        return f"{message}. Where the set-up wrote a file again, the other version is in {' and '.join(used_stores)}"
     return message
 
 
@@ -88,9 +93,10 @@ def put_back_all(ledger: Ledger) -> None:
 
 
 def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[[Path], bool]) -> None:
+    """Move `place` to `path`, entry by entry if both are folders. The loser of a conflict goes to `displaced`."""
     if kept_files.is_folder(place) and kept_files.is_folder(path):
         for part in list(place.iterdir()):
-            _merge(part, path / part.name, [one / part.name for one in displaced], yields)
+            _merge(part, path / part.name, [store / part.name for store in displaced], yields)
         place.rmdir()
     elif os.path.lexists(path) and not kept_files.is_folder(place) and yields(path):
         kept_files.keep(place, displaced, kept_files.move)

@@ -1,4 +1,9 @@
-"""Groups the ledger's files into saves, and tells a save that was cut off by comparing it with earlier ones. Pure."""
+"""Groups the ledger's files into saves, and recognizes a save that was cut off.
+
+A script does not say when its save is complete. zrun takes all that the ranks write between two steps as one save,
+which is *finished* once each writer has completed another step. If the job died before that, the save is compared with
+similar finished ones, to see whether it lacks a file that they all had. This module does no I/O.
+"""
 
 import re
 from collections import Counter
@@ -12,6 +17,7 @@ from zrun.formats.script_saves.history import SaveId, save_of
 from zrun.formats.script_saves.ledger import Entry
 
 OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
+"""Matches the name of a copy of the best model, which only some saves have."""
 _FROM_MKTEMP: Final = re.compile(r"tmp\.[A-Za-z0-9]{10}")
 """A folder of the shell's `mktemp -d` holds a whole trial run, and not a save in progress."""
 
@@ -22,9 +28,9 @@ class Save:
 
     id: SaveId
     files: dict[Path, Kind] = field(default_factory=dict)
-    """Those that no later save has replaced or removed."""
+    """Its files that no later save has replaced or removed."""
     holds: dict[Path, Holds] = field(default_factory=dict)
-    """Of the files whose contents zrun has seen."""
+    """What each file holds, if zrun has seen its contents."""
     layout: set[Path] = field(default_factory=set)
     """All its files, under the names that they had when it ended."""
     created: set[Path] = field(default_factory=set)
@@ -50,7 +56,7 @@ class Save:
 
     @property
     def state_files(self) -> list[Path]:
-        """Without temporary files, and without a copy of the best model unless there is nothing else."""
+        """Its files with training state, except temporary ones. A copy of the best model counts only if it is alone."""
         final = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
         final = [path for path in final if not self.is_side_file(path)]
         return [path for path in final if not OCCASIONAL.search(path.name)] or final
@@ -128,7 +134,7 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
 def missing(save: Save, saves: Sequence[Save]) -> str | None:
     """Return the name of a file that all similar finished saves had, and that an unfinished save lacks."""
     lacking = _required(save, saves) - _patterns(save.layout)
-    return next((Path(one).name for one in sorted(lacking)), None)
+    return next((Path(file_pattern).name for file_pattern in sorted(lacking)), None)
 
 
 def extra_files(save: Save, saves: Sequence[Save]) -> list[Path]:
@@ -141,13 +147,14 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
     """Return the patterns of the files that an unfinished save is known to need."""
     if save.finished or not save.foreground:
         return Counter()
-    own = _patterns(save.layout)
-    places = {pattern(folder) for folder in save.folders}
+
+    own_patterns = _patterns(save.layout)
+    own_folders = {pattern(folder) for folder in save.folders}
     required: Counter[str] | None = None
     for other in saves:
         if other.finished and other.foreground and other.world_size == save.world_size:
             theirs = _patterns({path for path in other.layout if not other.is_side_file(path)})
-            if own & theirs or places & {pattern(path.parent) for path in other.layout}:
+            if own_patterns & theirs or own_folders & {pattern(path.parent) for path in other.layout}:
                 required = theirs if required is None else required & theirs
     return required or Counter()
 
@@ -162,11 +169,12 @@ def named_best(path: Path) -> tuple[bool, bool]:
 
 
 def pattern(path: Path | str) -> str:
-    """What the names of one file have in common across saves."""
+    """Return what the names of one file have in common across saves: `step-20/model.pt` -> `step-N/model.pt`."""
     return re.sub(r"\d+", "N", str(path))
 
 
 def _is_staged(path: Path) -> bool:
+    """Whether the file or its folder has a temporary name. A folder that is just called `tmp` does not count."""
     folder = path.parent.name
     is_staging_folder = is_temporary(path.parent) and re.search(r"[._-]", folder) and not _FROM_MKTEMP.fullmatch(folder)
     return is_temporary(path) or bool(is_staging_folder)

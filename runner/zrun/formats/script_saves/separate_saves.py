@@ -1,6 +1,8 @@
 """Finds the checkpoint among several saves that follow one step, such as a periodic one, a best one and an export.
 
 A checkpoint is the smallest folder with weights and one optimizer state. All that lies outside it must be dispensable.
+
+saves.py takes all files of a step as one save, but a resume must be given only the checkpoint's folder, its *root*.
 """
 
 from collections.abc import Sequence
@@ -24,6 +26,7 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
     roots = list(dict.fromkeys(_find_root(folder, weight_folders, save) for folder in optimizer_folders))
     if len(set(map(pattern, roots))) < len(roots):  # a folder for each rank
         return save
+    # Prefer a folder that is not named as the best model, and then the deepest one.
     root = min(roots, key=lambda folder: (bool(OCCASIONAL.search(folder.name)), -len(folder.parts)))
     if _is_part_of_larger(root, save, saves) or not _is_rest_dispensable(root, save):
         return save
@@ -37,7 +40,7 @@ def _has_optimizer(save: Save, path: Path) -> bool:
 
 
 def _has_weights(save: Save, path: Path) -> bool:
-    """zrun does not see the tensors of these two formats."""
+    """Whether the file holds weights. That is assumed for two formats whose tensors zrun does not see."""
     return path.suffix in {".distcp", ".safetensors"} or Holds.WEIGHTS in save.holds.get(path, Holds(0))
 
 
@@ -50,10 +53,10 @@ def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) ->
 
 def _is_part_of_larger(root: Path, save: Save, saves: Sequence[Save]) -> bool:
     """Whether the script has made a folder above `root` for this save alone, as in step-20/actor."""
-    made = {folder for other in saves for folder in other.folders}
-    if root in made:
+    new_folders = {folder for other in saves for folder in other.folders}
+    if root in new_folders:
         return False
-    parent = next((folder for folder in root.parents if folder in made), None)
+    parent = next((folder for folder in root.parents if folder in new_folders), None)
     if parent is None:
         return False
     return not any(path.is_relative_to(parent) for other in saves if other.id != save.id for path in other.files)

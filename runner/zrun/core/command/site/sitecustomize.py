@@ -2,6 +2,10 @@
 
 A process that neither reaches one nor imports torch imports nothing more than it would have. It may be any version of
 Python, so this file keeps to the syntax that all of them have, and it must never raise.
+
+Python imports this file because ../injection.py has put its folder on the path. The last lines run the user's own
+`sitecustomize`, if there is one, and then `_watch`. That hands over to zrun at once if the process is a launcher. It
+also installs `_Finder`, which does so when a launcher's package is imported later.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -52,12 +56,15 @@ def _is_lightning_job(words):
     is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
     if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
         return False
+
     try:
         child = os.fork()
         if child:
             return os.waitpid(child, 0)[1] == 0
     except OSError:
         return False
+
+    # This is the child. Its exit status is the answer, and 0 means yes.
     status = 1
     try:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # what is wrong is reported at a launch
@@ -91,15 +98,19 @@ def _watch():
         workdir = os.getcwd()
     except OSError:
         return
+
     sys.meta_path.insert(0, _Finder(workdir))
+
     words = sys.orig_argv[1 : len(sys.orig_argv) - len(sys.argv) + 1]  # the options, and the script or module
     is_launcher = bool(words) and os.path.basename(words[-1]) in _LAUNCHERS
+    # The file `dispatched` announces a process that a tool starts in place of a launcher.
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)
     if not is_launcher and _is_lightning_job(words):
         _call("run_as_stage")
 
 
+# Step out of the way, so that importing `sitecustomize` again finds the next module of that name.
 sys.path[:] = [entry for entry in sys.path if entry != _FOLDER]
 _this = sys.modules.pop(__name__)
 try:
