@@ -18,7 +18,10 @@ def find_commit(folder: Path = _FOLDER) -> str:
     try:
         if (folder / RECORD).exists():
             return (folder / RECORD).read_text().strip()
-        if folder.parts[-3:] != _IN_CHECKOUT or not ((root := folder.parents[2]) / ".git").exists():
+        if folder.parts[-3:] != _IN_CHECKOUT:
+            return ""
+        root = folder.parents[2]
+        if not (root / ".git").exists():
             return ""
         commit = _git(root, "rev-parse", "--short=8", "HEAD")
         return f"{commit}-dirty" if _git(root, "status", "--porcelain", "--untracked-files=no") else commit

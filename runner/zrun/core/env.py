@@ -280,14 +280,16 @@ def without_launchers(environment: Mapping[str, str], *, asked: bool = False) ->
 
     `asked` means that the job names the variables.
     """
-    foreign = FOREIGN_PREFIXES + (_MPI if any(name in environment for name in _MPI_RANKS) else ())
-    dropped = {
-        name
-        for name in environment
-        if is_reserved(name)
-        or name in FOREIGN
-        or (name.startswith(foreign) and not (asked and name.startswith(_TUNING)))
-    }
+    foreign_prefixes: tuple[str, ...] = FOREIGN_PREFIXES
+    if any(name in environment for name in _MPI_RANKS):
+        foreign_prefixes += _MPI
+
+    dropped = set()
+    for name in environment:
+        is_wanted_tuning = asked and name.startswith(_TUNING)
+        is_foreign = name in FOREIGN or (name.startswith(foreign_prefixes) and not is_wanted_tuning)
+        if is_reserved(name) or is_foreign:
+            dropped.add(name)
     return {name: value for name, value in environment.items() if name not in dropped}, sorted(dropped)
 
 

@@ -39,7 +39,8 @@ def dns_label(name: str) -> str:
     letters = "".join(
         character for character in unicodedata.normalize("NFKD", name) if not unicodedata.combining(character)
     )
-    label = re.sub(r"[^-a-z0-9]+", "-", letters.lower()).strip("-")[: 63 - len(digest)].rstrip("-")
+    label = re.sub(r"[^-a-z0-9]+", "-", letters.lower()).strip("-")
+    label = label[: 63 - len(digest)].rstrip("-")  # a DNS label has at most 63 characters
     return (label or "job") + digest
 
 

@@ -28,8 +28,11 @@ def own_python() -> str:
 
 def os_problem() -> str:
     """Why this operating system cannot run jobs; empty if it can."""
-    name = {"linux": "", "darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
-    return name and f"{name} is not supported: run jobs on Linux, for example in a container or WSL 2"
+    names = {"linux": "", "darwin": "macOS", "win32": "Windows"}
+    unsupported = names.get(sys.platform, sys.platform)
+    if not unsupported:
+        return ""
+    return f"{unsupported} is not supported: run jobs on Linux, for example in a container or WSL 2"
 
 
 def command_line_problem() -> str:

@@ -90,9 +90,8 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
     comparison = StepComparison(now.step)
     for part in Part:
         old = before.parts.get(part, {})
-        pairs = [
-            ChangedValue(part, name, old[name], new) for name, new in now.parts.get(part, {}).items() if name in old
-        ]
+        new = now.parts.get(part, {})
+        pairs = [ChangedValue(part, name, old[name], new[name]) for name in new if name in old]
 
         floor = _SMALL_LOSS if part is Part.LOSSES else 0.0
         answers = [_agrees(pair.before, pair.now, tolerances.get(part), floor) for pair in pairs]
@@ -101,7 +100,8 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
             comparison.compared.add(part)
 
         floats = [pair for pair in pairs if isinstance(pair.now, float)]
-        if pairs and all(answers) and all(pair.before == pair.now != 0 for pair in floats):
+        floats_are_equal = all(pair.before == pair.now and pair.now != 0 for pair in floats)
+        if pairs and all(answers) and floats_are_equal:
             comparison.identical.add(part)
     return comparison
 

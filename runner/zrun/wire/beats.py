@@ -68,8 +68,8 @@ class _Rows(msgspec.Struct, frozen=True, array_like=True):
 # The first two read the changing fields as a tuple. The next two are the defaults that clear those fields.
 _OF_JOB: Final = attrgetter(*JobBeat.__struct_fields__)
 _OF_VITALS: Final = attrgetter(*VitalsBeat.__struct_fields__)
-_JOB_WITHOUT: Final = dict(zip(JobBeat.__struct_fields__, _OF_JOB(JobBeat()), strict=True))
-_VITALS_WITHOUT: Final = dict(zip(VitalsBeat.__struct_fields__, _OF_VITALS(VitalsBeat()), strict=True))
+_JOB_WITHOUT: Final = msgspec.structs.asdict(JobBeat())
+_VITALS_WITHOUT: Final = msgspec.structs.asdict(VitalsBeat())
 _encoder: Final = msgspec.msgpack.Encoder()
 _stable: Final = msgspec.msgpack.Decoder(NodeReport)
 _beat: Final = msgspec.msgpack.Decoder(Beat)
@@ -117,13 +117,12 @@ def rows_in(beat: bytes, job: str) -> bytes | None:
 def join(stable: NodeReport, beat: Beat) -> NodeReport:
     """Apply a heartbeat to any report with the same stable part. Jobs absent from that report are ignored."""
     replace = msgspec.structs.replace
-    jobs = {
-        name: replace(job, **dict(zip(JobBeat.__struct_fields__, _OF_JOB(moved), strict=True)))
-        if (moved := beat.jobs.get(name)) is not None
-        else job
-        for name, job in stable.jobs.items()
-    }
-    vitals = dict(zip(VitalsBeat.__struct_fields__, _OF_VITALS(beat.vitals), strict=True))
+    jobs = dict(stable.jobs)
+    for name, job_beat in beat.jobs.items():
+        if name in jobs:
+            jobs[name] = replace(jobs[name], **msgspec.structs.asdict(job_beat))
+
+    vitals = msgspec.structs.asdict(beat.vitals)
     return replace(
         stable,
         serial=beat.serial,

@@ -169,7 +169,8 @@ class JobOrder(msgspec.Struct, frozen=True):
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""
-        return msgspec.structs.replace(self, run=self.run and msgspec.structs.replace(self.run, peers=peers))
+        plan = None if self.run is None else msgspec.structs.replace(self.run, peers=peers)
+        return msgspec.structs.replace(self, run=plan)
 
 
 class JobConfig(msgspec.Struct, frozen=True):
@@ -188,8 +189,11 @@ class JobConfig(msgspec.Struct, frozen=True):
 
     def split_binary(self) -> "JobConfig":
         """Return a copy that can be encoded without loss."""
-        (text, others), (secrets, more) = env.split_binary(self.env), env.split_binary(self.secrets)
-        return msgspec.structs.replace(self, env=text, env_bytes=others, secrets=secrets, secret_bytes=more)
+        variables, env_bytes = env.split_binary(self.env)
+        secrets, secret_bytes = env.split_binary(self.secrets)
+        return msgspec.structs.replace(
+            self, env=variables, env_bytes=env_bytes, secrets=secrets, secret_bytes=secret_bytes
+        )
 
     def merge_binary(self) -> "JobConfig":
         variables = env.merge_binary(self.env, self.env_bytes)
@@ -219,13 +223,23 @@ class PeerLists:
         self._last: dict[str, list[Peer]] = {}
 
     def shorten(self, order: Order) -> Order:
-        last, self._last = self._last, {job: one.run.peers for job, one in order.jobs.items() if one.run}
-        same = (job for job, peers in self._last.items() if last.get(job) is peers or last.get(job) == peers)
-        return self._with(order, {job: [] for job in same})
+        """In the coordinator: empty the lists that the previous order had too."""
+        previous = self._last
+        self._last = self._lists_in(order)
+        # Testing for identity first avoids comparing thousands of peers.
+        unchanged = [
+            job for job, peers in self._last.items() if previous.get(job) is peers or previous.get(job) == peers
+        ]
+        return self._with(order, {job: [] for job in unchanged})
 
     def restore(self, order: Order) -> Order:
-        self._last = {job: one.run.peers or self._last.get(job, []) for job, one in order.jobs.items() if one.run}
+        """In the agent: fill the empty lists from the previous order."""
+        self._last = {job: peers or self._last.get(job, []) for job, peers in self._lists_in(order).items()}
         return self._with(order, self._last)
+
+    @staticmethod
+    def _lists_in(order: Order) -> dict[str, list[Peer]]:
+        return {job: job_order.run.peers for job, job_order in order.jobs.items() if job_order.run}
 
     @staticmethod
     def _with(order: Order, lists: Mapping[str, list[Peer]]) -> Order:

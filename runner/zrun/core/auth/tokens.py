@@ -58,10 +58,16 @@ def derive(token: str, wanted: Grant, purpose: str = "token") -> str:
 
 def read(token: str, given: str, now: float, purpose: str = "token") -> Grant | None:
     """Return the permissions of `given`, or None if it has expired or was not derived from `token`."""
-    scope, job, until, *signature = given.split(".", 3)[:4] if given.count(".") == 3 else ("", "", "")
-    if scope not in set(Scope) or not signature or not (until.isascii() and until.isdigit() and len(until) <= 12):
+    if given.count(".") != 3:
         return None
+    scope, job, until, _signature = given.split(".")
+    is_timestamp = until.isascii() and until.isdigit() and len(until) <= 12
+    if scope not in set(Scope) or not is_timestamp:
+        return None
+
     grant = Grant(Scope(scope), "" if job == ANY_JOB else job, int(until))
-    if not is_same(given, derive(token, grant, purpose)) or 0 < grant.until <= now:
+    is_genuine = is_same(given, derive(token, grant, purpose))
+    has_expired = 0 < grant.until <= now
+    if not is_genuine or has_expired:
         return None
     return grant

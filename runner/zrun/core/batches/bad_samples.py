@@ -22,6 +22,7 @@ class FailedRead(TypedDict):
     is_training: bool
     """False if the rank cannot tell."""
     is_substitute: bool
+    """The sample was itself read in the place of a quarantined one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +48,11 @@ class BadSample:
     @classmethod
     def parse(cls, entry: str) -> "BadSample | None":
         """The inverse of `str`. Returns None for a batch id."""
-        if (found := _TEXT.fullmatch(entry)) is None:
+        match = _TEXT.fullmatch(entry)
+        if match is None:
             return None
-        return cls(found[2], int(found[1]), None if found[3] is None else int(found[3]))
+        index, source, spare = match.groups()
+        return cls(source, int(index), None if spare is None else int(spare))
 
 
 def samples_among(quarantined: Iterable[str]) -> list[BadSample]:

@@ -45,7 +45,10 @@ def without(given: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the entries that `variables` and the library have added."""
     original = dict(given)
     for name in {"LD_PRELOAD", "PYTHONPATH"} & original.keys():
-        entries = original[name].replace(" ", ":").split(":") if name == "LD_PRELOAD" else original[name].split(":")
+        search_path = original[name]
+        if name == "LD_PRELOAD":  # it may also separate its entries with spaces
+            search_path = search_path.replace(" ", ":")
+        entries = search_path.split(":")
         kept = [entry for entry in entries if entry != str(_SITE) and _LIBRARY_PREFIX not in entry]
         if not kept:
             del original[name]

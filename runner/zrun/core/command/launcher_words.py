@@ -30,7 +30,8 @@ def _is_launcher(words: list[str]) -> bool:
         name = word if "=" in word else word.rpartition("/")[2]
         rest = words[index + 1 :]
         if name in _PROGRAMS or name in _MODULES or [name, *rest[:1]] == ["accelerate", "launch"]:
-            return bool(rest) and not {"-h", "--help"} & set(rest[:2])
+            asks_for_help = "-h" in rest[:2] or "--help" in rest[:2]
+            return bool(rest) and not asks_for_help
         if not _PREFIX.fullmatch(name):
             break
     return False

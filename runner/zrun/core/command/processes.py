@@ -121,12 +121,14 @@ class Escapes:
     def _is_rank(self, pid: int) -> bool:
         variables = procfs.environ(pid)
         values = [variables.get(name, b"") for name in _RANK_VARIABLES]
-        return all(values[:2]) and values != self._own
+        local_rank, world_size, *_ = values
+        return bool(local_rank and world_size) and values != self._own
 
     def _may_join(self, pid: int) -> bool:
         """Whether the process becomes a rank if it joins a process group (worker/spawned/member.py)."""
         variables = procfs.environ(pid)
-        is_of_torchrun = variables.get(_RANK_VARIABLES[-1], b"") not in (b"", self._own[-1])
+        *_, own_run_id = self._own
+        is_of_torchrun = variables.get(b"TORCHELASTIC_RUN_ID", b"") not in (b"", own_run_id)
         return os.fsencode(env.INVITATION) in variables and not is_of_torchrun
 
     def _shown_words(self, pid: int) -> list[str]:

@@ -39,17 +39,20 @@ def device_error_code(message: str) -> ErrorCode | None:
 def uncaught_message(output: Sequence[str]) -> str:
     """Return the reason for an abort in a process's output: an uncaught C++ exception's message, or nccl2's log."""
     text = "\n".join(output)
-    if found := _UNCAUGHT.search(text):
-        return found[1]
-    if found := _NCCL2_ABORT.search(text):
-        return NCCL2_ABORTED + (_NCCL2_DEVICE_ERROR.search(text) or found)[1]
+    if exception := _UNCAUGHT.search(text):
+        return exception[1]
+    if abort := _NCCL2_ABORT.search(text):
+        reason = _NCCL2_DEVICE_ERROR.search(text) or abort
+        return NCCL2_ABORTED + reason[1]
     return ""
 
 
 def logged_nccl_error(output: str) -> str:
     """Return the output from the message of its first asynchronous NCCL error on, or ""."""
-    found = _LOGGED_ERROR.search(output) if " async e" in output else None  # all output passes here
-    return output[found.end() :] if found else ""
+    if " async e" not in output:  # a cheap test first, because all output passes here
+        return ""
+    match = _LOGGED_ERROR.search(output)
+    return output[match.end() :] if match else ""
 
 
 def summarize(message: str) -> str:

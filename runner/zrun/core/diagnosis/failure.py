@@ -179,26 +179,28 @@ class Failure:
     def describe(self) -> str:
         """How it ended: `ValueError: bad sample`, `killed by SIGKILL` or `exited with code 7`."""
         if self.rank < 0 and self.message:  # a launch or setup failure
-            description = self.message
-        elif self.abort_message:
-            description = f"killed by {self.signal}: {summarize(self.abort_message)}"
-        elif cause := self._reason_for_aborted_communicator():
-            description = f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
-        elif self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
-            description = f"{self.exception}: {summarize(self.message)}"
-        elif self.exception:
-            description = f"{self.exception}: {self.message}" if self.message else self.exception
-        elif self.kind is FailureKind.PREEMPTED:
-            description = f"{self.message}: killed by {self.signal}"
-        elif self.signal:
-            description = f"killed by {self.signal}"
-        elif self.exit_code is not None:
-            description = f"exited with code {self.exit_code}"
-            if self.kind is FailureKind.EXITED and self.message:  # sys.exit("why")
-                description += f": {self.message}"
-        else:
-            description = self.message or self.kind.value
-        return description
+            return self.message
+
+        # The errors of devices and NCCL span many lines, so they are summarized.
+        if self.abort_message:
+            return f"killed by {self.signal}: {summarize(self.abort_message)}"
+        if cause := self._reason_for_aborted_communicator():
+            return f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
+        if self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
+            return f"{self.exception}: {summarize(self.message)}"
+
+        if self.exception:
+            return f"{self.exception}: {self.message}" if self.message else self.exception
+        if self.kind is FailureKind.PREEMPTED:
+            return f"{self.message}: killed by {self.signal}"
+        if self.signal:
+            return f"killed by {self.signal}"
+
+        if self.exit_code is None:
+            return self.message or self.kind.value
+        if self.kind is FailureKind.EXITED and self.message:  # sys.exit("why")
+            return f"exited with code {self.exit_code}: {self.message}"
+        return f"exited with code {self.exit_code}"
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""

@@ -57,7 +57,8 @@ class GpuFigures:
     @property
     def others(self) -> int:
         """What other processes hold, at least."""
-        return max(0, self.total - self.free - (self.own or self.allocated + self.cached + _CONTEXT_BYTES))
+        own = self.own or (self.allocated + self.cached + _CONTEXT_BYTES)
+        return max(0, self.total - self.free - own)
 
     def describe(self) -> str:
         return (
@@ -81,7 +82,15 @@ def parse_figures(message: str) -> GpuFigures | None:
     cached = find("{} is reserved by PyTorch but unallocated")
     if requested is None or total is None or free is None or allocated is None or cached is None:
         return None
-    return GpuFigures(requested, total, free, allocated, cached, find("this process has {}"), find("{} allowed;"))
+    return GpuFigures(
+        requested=requested,
+        total=total,
+        free=free,
+        allocated=allocated,
+        cached=cached,
+        own=find("this process has {}"),
+        allowed=find("{} allowed;"),
+    )
 
 
 def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
@@ -89,18 +98,27 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
     capacity = min(figures.total, figures.allowed or figures.total)
     if steps is not None:
         room = capacity - figures.others - steps["early_peak"]
-        if steps["resting"] - steps["early_resting"] >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * room):
+        growth = steps["resting"] - steps["early_resting"]
+        if growth >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * room):
             return {Filler.GROWTH}
         # The rest of such a step would hardly have fitted, whatever else takes room.
         if figures.needed >= _FAR_LARGER * steps["peak"]:
             return {Filler.LARGER_STEP}
+
+    fillers: set[Filler] = set()
+    if steps is not None and figures.needed > steps["peak"]:
+        fillers.add(Filler.LARGER_STEP)
+
+    fits_without_others = figures.free < figures.requested <= figures.free + figures.cached + figures.others
+    if fits_without_others and figures.others >= _OTHERS_SHARE * figures.total:
+        fillers.add(Filler.OTHER_PROCESS)
+
     unreserved = min(figures.free, capacity - figures.allocated - figures.cached)
-    shown = {
-        Filler.LARGER_STEP: steps is not None and figures.needed > steps["peak"],
-        Filler.OTHER_PROCESS: figures.free < figures.requested <= figures.free + figures.cached + figures.others
-        and figures.others >= _OTHERS_SHARE * figures.total,
-        Filler.FRAGMENTATION: figures.requested <= unreserved + figures.cached
-        and figures.cached >= _CACHED_SHARE * capacity,
-        Filler.FRACTION: capacity < figures.total and unreserved < figures.requested <= figures.free,
-    }
-    return {filler for filler, holds in shown.items() if holds}
+    fits_with_cache = figures.requested <= unreserved + figures.cached
+    if fits_with_cache and figures.cached >= _CACHED_SHARE * capacity:
+        fillers.add(Filler.FRAGMENTATION)
+
+    fits_without_limit = unreserved < figures.requested <= figures.free
+    if fits_without_limit and capacity < figures.total:
+        fillers.add(Filler.FRACTION)
+    return fillers

@@ -45,19 +45,22 @@ def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool
     """
     if checks.get("weights") is False:
         return ", with different weights"
-    outcomes = {True: "verified", False: "not as before", None: "not checked"}
-    found = {text: [part for part in _PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
+
+    verified = [part for part in _PARTS if checks.get(part) is True]
+    different = [part for part in _PARTS if checks.get(part) is False]
+    unchecked = [part for part in _PARTS if checks.get(part) is None]
     lost_state = "state" in checks
-    if len(found["verified"]) == len(_PARTS):
+    if len(verified) == len(_PARTS):
         return ", not exact" if lost_state else ", verified"
-    verdict = ", not exact" if lost_state else ""
-    if len(found["not checked"]) == len(_PARTS):
-        return verdict
-    listed = "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
-    if after_clean_stop and "data" in found["not checked"]:
-        which = "" if len(found["not checked"]) == 1 else "the latter "
-        listed += f", {which}as no step is repeated"
-    return f"{verdict} ({listed})" if lost_state else f", {listed}"
+    if len(unchecked) == len(_PARTS):
+        return ", not exact" if lost_state else ""
+
+    outcomes = {"verified": verified, "not as before": different, "not checked": unchecked}
+    summary = "; ".join(f"{' and '.join(parts)} {outcome}" for outcome, parts in outcomes.items() if parts)
+    if after_clean_stop and "data" in unchecked:
+        qualifier = "" if len(unchecked) == 1 else "the latter "
+        summary += f", {qualifier}as no step is repeated"
+    return f", not exact ({summary})" if lost_state else f", {summary}"
 
 
 class ResumeRiskError(ZrunError):

@@ -61,7 +61,8 @@ def connect() -> None:
 
     for code in list(_skipped):
         _skip_code(code)
-    _swap_callback, is_tracing = eval_frame.set_eval_frame, torch.compiler.is_dynamo_compiling
+    _swap_callback = eval_frame.set_eval_frame
+    is_tracing = torch.compiler.is_dynamo_compiling
 
 
 def skipped(function: _F) -> _F:

@@ -21,4 +21,6 @@ class Layer(StrEnum):
 
 def layers_in_use(disabled: Collection[str], *, observe: bool) -> list[Layer]:
     """Return the layers that a rank installs. Without the first, the agent could not tell a rank from a dead one."""
-    return [layer for layer in Layer if layer is Layer.WATCH or not (observe or layer.is_disabled(disabled))]
+    if observe:
+        return [Layer.WATCH]
+    return [layer for layer in Layer if layer is Layer.WATCH or not layer.is_disabled(disabled)]

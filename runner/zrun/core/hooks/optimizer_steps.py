@@ -128,7 +128,9 @@ class _Trigger:
     """Waits in a global variable, and calls the listeners when compiled code overwrites it with the optimizer."""
 
     def __init__(self, side: str) -> None:
-        self._side, self._name, self._variables = side, _VARIABLES[side], globals()
+        self._side = side
+        self._name = _VARIABLES[side]
+        self._variables = globals()
 
     @dynamo.skipped
     def __del__(self) -> None:

@@ -80,11 +80,15 @@ def has_parameters(function: Any, expected: str) -> bool:
         parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
         return True
+
     names = expected.removesuffix(", ...").split(", ")
-    positional = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    positional = [parameter.name for parameter in parameters if parameter.kind in positional_kinds]
     if any(name not in ("_", actual) for name, actual in zip(names, positional, strict=False)):
         return False
-    if len(positional) < len(names) and not any(one.kind is one.VAR_POSITIONAL for one in parameters):
+
+    kinds = {parameter.kind for parameter in parameters}
+    if len(positional) < len(names) and inspect.Parameter.VAR_POSITIONAL not in kinds:
         return False
-    has_others = len(positional) > len(names) or any(one.kind is one.KEYWORD_ONLY for one in parameters)
+    has_others = len(positional) > len(names) or inspect.Parameter.KEYWORD_ONLY in kinds
     return expected.endswith("...") or not has_others

@@ -74,16 +74,18 @@ def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     if (is_left_out and not feature.essential) or (GPU in disabled and feature.on_device):
         return True
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
-    return any(name in disabled for name in names) or any(is_disabled(FEATURES[one], disabled) for one in feature.needs)
+    if any(name in disabled for name in names):
+        return True
+    return any(is_disabled(FEATURES[dependency], disabled) for dependency in feature.needs)
 
 
 def is_on(name: str) -> bool:
     """Whether the feature is installed, or will be when its turn comes."""
     feature = FEATURES[name]
     process = _current()
-    return not (name in process.switched_off or is_disabled(feature, process.disabled)) and all(
-        map(is_on, feature.needs)
-    )
+    if name in process.switched_off or is_disabled(feature, process.disabled):
+        return False
+    return all(map(is_on, feature.needs))
 
 
 def switch_off(name: str, reason: str) -> None:
@@ -133,8 +135,10 @@ def require(name: str) -> "Patches":
 def _describe_missing(module: ModuleType, feature: Feature, hooks: list[Hook]) -> str:
     package = module.__name__.partition(".")[0]
     version = getattr(sys.modules.get(package), "__version__", "")
-    expected = (PARAMETERS.get(feature.name_of(hook)) for hook in hooks)
-    targets = (f"{hook.target}({one})" if one else hook.target for hook, one in zip(hooks, expected, strict=True))
+    targets = []
+    for hook in hooks:
+        parameters = PARAMETERS.get(feature.name_of(hook))
+        targets.append(f"{hook.target}({parameters})" if parameters else hook.target)
     return f"{package} {version}".strip() + f" lacks {', '.join(targets)}"
 
 
@@ -146,7 +150,9 @@ def _locate(module: object, target: str) -> tuple[Any, str]:
 
 def _get(owner: object, name: str) -> Any:
     """Return an attribute, or _ABSENT. A method is returned as the class stores it, unbound."""
-    return (inspect.getattr_static if isinstance(owner, type) else getattr)(owner, name, _ABSENT)
+    if isinstance(owner, type):
+        return inspect.getattr_static(owner, name, _ABSENT)
+    return getattr(owner, name, _ABSENT)
 
 
 def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
@@ -249,7 +255,12 @@ class Patches:
         """
         if not self.uses(target):
             return
-        owner, name = _locate(self.module, target) if on is None else (on, target.rpartition(".")[2])
+        if on is None:
+            owner, name = _locate(self.module, target)
+        else:
+            owner = on
+            name = target.rpartition(".")[2]
+
         original = _get(owner, name)
         if (replacement := make(original)) is original:
             return
@@ -323,8 +334,9 @@ def _listen(event: str, listener: _AuditListener) -> Callable[[], None]:
     if not _audit_listeners:
         sys.addaudithook(_dispatch)  # just one: a hook slows down every audited operation, and cannot be removed
     listeners = _audit_listeners.setdefault(event, [])
-    listeners.append(listener := dynamo.hidden(listener))
-    return lambda: listeners.remove(listener)
+    hidden_listener = dynamo.hidden(listener)
+    listeners.append(hidden_listener)
+    return lambda: listeners.remove(hidden_listener)
 
 
 @dynamo.skipped

@@ -50,7 +50,10 @@ class DeletionWatch:
         """Whether `path` is missing at this check and the previous one. False unless a check is due at `now`."""
         if not self.is_due(now):
             return False
-        was_missing, self._missing, self._checked_at = self._missing, is_missing(path), now
+
+        was_missing = self._missing
+        self._missing = is_missing(path)
+        self._checked_at = now
         if self._shared is None:
             self._shared = is_network(self._folder)
         if self._hurried_at is None or self._missing:
@@ -63,7 +66,8 @@ class DeletionWatch:
             if _STDERR.is_file() and is_missing(self._own_log):
                 with _STDERR.open("rb") as old, os.fdopen(open_append(self._own_log), "ab") as new:
                     shutil.copyfileobj(old, new)
-                    for descriptor in (1, 2) if os.path.sameopenfile(1, 2) else (2,):
+                    descriptors = [1, 2] if os.path.sameopenfile(1, 2) else [2]
+                    for descriptor in descriptors:
                         os.dup2(new.fileno(), descriptor)
 
 

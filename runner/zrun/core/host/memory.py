@@ -48,8 +48,14 @@ def slurm_allocation() -> int:
     def number(name: str) -> int:
         return int(text) if (text := env.get(f"SLURM_{name}")).isdecimal() else 0
 
-    each = (number(f"MEM_PER_{unit}") * number(f"{unit}S_ON_NODE") for unit in ("GPU", "CPU"))
-    return (number("MEM_PER_NODE") or next(filter(None, each), 0)) << 20 if number("JOB_ID") else 0
+    if not number("JOB_ID"):
+        return 0
+    mebibytes = (
+        number("MEM_PER_NODE")
+        or number("MEM_PER_GPU") * number("GPUS_ON_NODE")
+        or number("MEM_PER_CPU") * number("CPUS_ON_NODE")
+    )
+    return mebibytes << 20
 
 
 def cpu_quota(proc: Path = PROC, cgroups: Path = _CGROUPS) -> float:
@@ -59,7 +65,8 @@ def cpu_quota(proc: Path = PROC, cgroups: Path = _CGROUPS) -> float:
         with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
             names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if v1 else ("cpu.max",)
             quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
-            quotas += [quota / period] if quota > 0 else []
+            if quota > 0:  # version 1 gives -1 for no limit
+                quotas.append(quota / period)
     return min(quotas)
 
 
@@ -88,21 +95,28 @@ def _read_machine(proc: Path) -> Iterator[Memory]:
 
 def _read_cgroups(proc: Path, cgroups: Path, pid: int | str) -> Iterator[Memory]:
     for folder, v1 in _own_cgroups("memory", proc, cgroups, pid):
-        names = _V1 if v1 else _V2
+        limit_file, usage_file, stat_prefix = _V1 if v1 else _V2
         with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
-            if (limit := int((folder / names[0]).read_text())) < _UNLIMITED:
-                used = int((folder / names[1]).read_text())
-                yield Memory(max(0, limit - used + _reclaimable(folder, names[2])), limit)
+            limit = int((folder / limit_file).read_text())
+            if limit < _UNLIMITED:
+                used = int((folder / usage_file).read_text())
+                yield Memory(max(0, limit - used + _reclaimable(folder, stat_prefix)), limit)
 
 
 def _own_cgroups(controller: str, proc: Path, cgroups: Path, pid: int | str = "self") -> Iterator[tuple[Path, bool]]:
     """Yield a process's cgroups and their ancestors up to the visible root, and whether each is of version 1."""
     for line in read_or_empty(proc / str(pid) / "cgroup").splitlines():
-        _, kinds, place = (*line.split(":", 2), "", "")[:3]
-        if not kinds or controller in kinds.split(","):
-            root = cgroups / controller if kinds else cgroups
-            inside = Path(place.strip("/"))
-            yield from ((root / around, bool(kinds)) for around in (inside, *inside.parents))
+        # A line is ID:CONTROLLERS:PATH, and version 2 lists no controllers.
+        _, _, rest = line.partition(":")
+        controllers, _, path = rest.partition(":")
+        is_v1 = bool(controllers)
+        if is_v1 and controller not in controllers.split(","):
+            continue
+
+        root = cgroups / controller if is_v1 else cgroups
+        own_group = Path(path.strip("/"))
+        for group in (own_group, *own_group.parents):
+            yield root / group, is_v1
 
 
 def _reclaimable(cgroup: Path, prefix: str) -> int:

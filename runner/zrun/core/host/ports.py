@@ -13,6 +13,12 @@ from zrun.core.host import procfs
 
 PORTS: Final = range(20000, 32000)
 """Below the ephemeral range, where an outgoing connection could take a probed port before it is bound."""
+
+# The columns of /proc/net/tcp, and the state of a listening socket.
+_ADDRESS: Final = 1
+_STATE: Final = 3
+_UID: Final = 7
+_INODE: Final = 9
 _LISTEN: Final = "0A"
 
 
@@ -49,14 +55,16 @@ def describe_holder(port: int) -> str:
     Only the owner of another user's socket is visible. Arguments are omitted because they may contain secrets.
     """
     rows = [*procfs.socket_table("tcp"), *procfs.socket_table("tcp6")]
-    rows = [row for row in rows if row[1].endswith(f":{port:04X}") and row[9] != "0"]  # inode 0: no process has it
+    # A socket with inode 0 belongs to no process.
+    rows = [row for row in rows if row[_ADDRESS].endswith(f":{port:04X}") and row[_INODE] != "0"]
     if not rows:
         return ""
-    row = max(rows, key=lambda row: row[3] == _LISTEN)
-    user = row[7]
+
+    row = max(rows, key=lambda row: row[_STATE] == _LISTEN)
+    user = row[_UID]
     with suppress(KeyError):
         user = pwd.getpwuid(int(user)).pw_name
     for pid in sorted(procfs.pids()):
-        if int(row[9]) in procfs.sockets_of(pid):
+        if int(row[_INODE]) in procfs.sockets_of(pid):
             return f"process {pid} ({os.fsdecode(procfs.read_proc(pid, 'comm')).strip()}) of user {user}"
     return f"a process of user {user}"

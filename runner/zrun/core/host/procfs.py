@@ -173,7 +173,10 @@ def describe(proc: Proc) -> str:
     command = read_proc(proc.pid, "cmdline").rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace")
     if len(command) > _LONGEST_COMMAND:  # whole words only, because a part of a secret would not be redacted
         command = command[: _LONGEST_COMMAND + 1].rpartition(" ")[0] or command[:_LONGEST_COMMAND]
-    details = [part for part in (command, f"state {stat.state}" if stat is not None else "") if part]
+
+    details = [command] if command else []
+    if stat is not None:
+        details.append(f"state {stat.state}")
     return f"process {proc.pid}" + (f" ({', '.join(details)})" if details else "")
 
 
@@ -198,7 +201,7 @@ def sockets_of(pid: int) -> set[int]:
     for path in list_or_empty(PROC / str(pid) / "fd"):
         with suppress(OSError):  # closed meanwhile
             if (target := str(path.readlink())).startswith("socket:["):
-                inodes.add(int(target[8:-1]))
+                inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
     return inodes
 
 

@@ -153,7 +153,8 @@ def _memfd_create(name: str) -> int:
 
 
 def _syscall(*arguments: int | bytes) -> int:
-    result: int = _libc().syscall(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
+    c_arguments = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
+    result: int = _libc().syscall(*c_arguments)
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -42,8 +42,14 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
         missing_ok: Judge only the part of the path that exists.
 
     """
+    homes: set[Path] = set()
+    for home in _homes():
+        if not _is_in_shared_folder(home):
+            homes.update((home, *home.parents))
+
+    # Visit the path, all folders above it, and whatever their links point to.
+    # `is_target` tells the path itself from a folder on the way to it.
     pending = [(path.absolute(), True)]
-    homes = {place for home in _homes() if not _is_in_shared_folder(home) for place in (home, *home.parents)}
     for _ in range(_MOST_STEPS):
         if not pending:
             return ""
@@ -60,7 +66,8 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
             return f"{place}: {error.strerror}"
 
         leads_home = not is_target and place in homes
-        if not (leads_home or (not is_target and _is_unmapped(status.st_uid)) or _is_own(place, status)):
+        has_excused_owner = leads_home or (not is_target and _is_unmapped(status.st_uid))
+        if not has_excused_owner and not _is_own(place, status):
             return f"{place} belongs to another user"
 
         may_be_shared = not is_target and not exported and _is_temporary_folder(place, status)

@@ -101,7 +101,7 @@ class CommandContext:
     def from_json(cls, text: str) -> "CommandContext":
         value = json.loads(text)
         nodes = value.pop("nodes")
-        return cls(**value, nodes=nodes and Nodes(**nodes))
+        return cls(**value, nodes=Nodes(**nodes) if nodes else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,10 @@ class CommandFolder:
         except FileExistsError:
             pressed_at = marker.stat().st_mtime_ns
             is_recent = time.time() - pressed_at / 1e9 < _SAME_INTERRUPT_S
-            if not repeats or is_recent or not self._claim(f"{name}-{pressed_at}", repeats=False):
+            if not repeats or is_recent:
+                return False
+            # The callers compete for the repetition through a new marker, named after the time of the old one.
+            if not self._claim(f"{name}-{pressed_at}", repeats=False):
                 return False
             marker.touch()
         except OSError:

@@ -83,7 +83,10 @@ def fetch() -> None:
             connection.settimeout(_ANSWERS_S)
             connection.connect(console.address(offer.name))
             received = socket.recv_fds(connection, 1, MOST)[1] if console.is_same_user(connection) else []
-        for descriptor, number in zip([move_aside(one) for one in received], offer.numbers, strict=False):
+
+        # A descriptor may have arrived under a number that another one needs, so move all of them away first.
+        descriptors = [move_aside(descriptor) for descriptor in received]
+        for descriptor, number in zip(descriptors, offer.numbers, strict=False):
             os.dup2(descriptor, number)
             os.close(descriptor)
 

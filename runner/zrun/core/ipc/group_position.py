@@ -47,8 +47,9 @@ class GroupPosition:
 
     def back_to(self, sequence: int) -> "GroupPosition":
         """Return this position or an earlier one with the same `op`. Its size is 0 if that is unknown."""
-        size, *earlier = (self.bytes, *self.earlier_bytes)[self.sequence - sequence :] or (0,)
-        return replace(self, sequence=sequence, bytes=size, earlier_bytes=tuple(earlier))
+        distance = self.sequence - sequence
+        sizes = (self.bytes, *self.earlier_bytes)[distance:]
+        return replace(self, sequence=sequence, bytes=sizes[0] if sizes else 0, earlier_bytes=sizes[1:])
 
     @property
     def first_unfinished(self) -> "GroupPosition":
@@ -62,9 +63,14 @@ class GroupPosition:
         tail is `op_since` and any earlier sizes. On the host, it is the five numbers of `oldest`.
         """
         inside = 2 if self.inside and self.blocking else int(self.inside)
-        earlier = [_SIZES_FOLLOW, *self.earlier_bytes] if self.earlier_bytes else []
-        more = [self.op_since, *earlier] if self.on_device else self.oldest.pack() if self.oldest else []
-        return [self.group, self.sequence, OPS.index(self.op), self.bytes, inside, *more]
+        numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside]
+        if self.on_device:
+            numbers.append(self.op_since)
+            if self.earlier_bytes:
+                numbers += [_SIZES_FOLLOW, *self.earlier_bytes]
+        elif self.oldest:
+            numbers += self.oldest.pack()
+        return numbers
 
     @classmethod
     def unpack(cls, packed: Any) -> "GroupPosition":
@@ -75,8 +81,10 @@ class GroupPosition:
             raise ValueError(f"invalid group position: {packed!r}") from error
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
-        position = cls(group, sequence, OPS[op], size, bool(inside), inside > 1)
-        if len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]:
+
+        position = cls(group, sequence, OPS[op], size, inside=bool(inside), blocking=inside > 1)
+        is_on_device = len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]
+        if is_on_device:
             return replace(position, on_device=True, op_since=tail[0], earlier_bytes=tuple(tail[2:]))
         return replace(position, oldest=cls.unpack(tail[:5])) if tail else position
 
@@ -96,7 +104,7 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
 
         if not record.left_at and record.op not in POINT_TO_POINT:
             oldest.setdefault(record.group, replace(position, inside=True))
-        if oldest.get(record.group, position) != position:
+        if record.group in oldest and oldest[record.group] != position:
             position = replace(position, oldest=oldest[record.group])
 
         positions.pop(record.group, None)  # so that the newest comes last

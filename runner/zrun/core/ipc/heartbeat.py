@@ -119,6 +119,8 @@ RING_SLOTS: Final = 64
 SLOT_SIZE: Final = 64
 RING: Final = struct.Struct("<QQddQIBBHQ")
 """sequence, bytes, entered at, left at (0 while inside), sequence in its group, group, op, blocking, module, step."""
+SLOT_LEFT_AT: Final = 24
+"""The offset of `left at` within a slot."""
 MAX_MODULES: Final = 0xFFFF
 assert RING.size <= SLOT_SIZE
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.ipc import heartbeat as d
+from zrun.core.ipc import heartbeat as layout
 from zrun.core.ipc.device_status import PACKED_SIZE, DeviceStatus
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.time_account import LOADER, RECORD, Account, LoaderInfo, unpack_accounts
@@ -19,14 +19,17 @@ from zrun.core.lenient_json import parse_object
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatState:
-    """One reading of a heartbeat block. Times are this machine's time.monotonic(), or 0.0 for never."""
+    """One reading of a heartbeat block. Times are this machine's time.monotonic(), or 0.0 for never.
+
+    heartbeat.py explains the fields. Those named `coll_*` describe the rank's collectives.
+    """
 
     rank: int
     attempt: int
     pid: int
-    phase: d.Phase
+    phase: layout.Phase
     phase_name: str
-    flags: d.Flag
+    flags: layout.Flag
     step: int
     completed: int
     progress: int
@@ -53,7 +56,7 @@ class HeartbeatState:
     device_wait: float = 0.0
     """See heartbeat.DEVICE_WAIT."""
     device: DeviceStatus | None = None
-    gpu_memory: d.GpuMemory | None = None
+    gpu_memory: layout.GpuMemory | None = None
     account: Account | None = None
     loader: LoaderInfo | None = None
     worked_at: float = 0.0
@@ -95,72 +98,74 @@ class HeartbeatReader:
 
     def __init__(self, path: Path) -> None:
         with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), d.SIZE)
-        if self._map[:8] != d.MAGIC:
+            self._map = mmap.mmap(file.fileno(), layout.SIZE)
+        if self._map[:8] != layout.MAGIC:
             raise ValueError(f"{path} is not a heartbeat")
 
     def close(self) -> None:
         self._map.close()
 
     def _u64(self, at: int) -> int:
-        return int(d.U64.unpack_from(self._map, at)[0])
+        return int(layout.U64.unpack_from(self._map, at)[0])
 
     def _u32(self, at: int) -> int:
-        return int(d.U32.unpack_from(self._map, at)[0])
+        return int(layout.U32.unpack_from(self._map, at)[0])
 
     def _f64(self, at: int) -> float:
-        return float(d.F64.unpack_from(self._map, at)[0])
+        return float(layout.F64.unpack_from(self._map, at)[0])
 
     def read(self) -> HeartbeatState:
         block = self._map
-        _, _, rank, attempt, pid, _, _ = d.HEADER.unpack_from(block)
-        epoch, ordinal, digest = d.BATCH.unpack_from(block, d.BATCH_AT)
+        _, _, rank, attempt, pid, _, _ = layout.HEADER.unpack_from(block)
+        epoch, ordinal, digest = layout.BATCH.unpack_from(block, layout.BATCH_AT)
 
-        done = self._u64(d.COLL_DONE)  # before the sequence: a collective in between then counts as entered
-        entered = self._u64(d.COLL_SEQ)
-        newest_slot = d.RING_AT + (entered % d.RING_SLOTS) * d.SLOT_SIZE
+        done = self._u64(layout.COLL_DONE)  # before the sequence: a collective in between then counts as entered
+        entered = self._u64(layout.COLL_SEQ)
+        newest_slot = layout.RING_AT + (entered % layout.RING_SLOTS) * layout.SLOT_SIZE
 
-        op = block[d.COLL_OP]
-        phase = block[d.PHASE]
-        name = bytes(block[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN])
+        op = block[layout.COLL_OP]
+        phase = block[layout.PHASE]
+        name = bytes(block[layout.PHASE_NAME : layout.PHASE_NAME + layout.PHASE_NAME_LEN])
 
         return HeartbeatState(
             rank=rank,
             attempt=attempt,
             pid=pid,
-            phase=d.Phase(phase) if phase <= d.Phase.DONE else d.Phase.OWN,
+            phase=layout.Phase(phase) if phase <= layout.Phase.DONE else layout.Phase.OWN,
             phase_name=name.rstrip(b"\0").decode("utf-8", "replace"),
-            flags=d.Flag(self._u32(d.FLAGS)),
-            step=self._u64(d.STEP),
-            completed=self._u64(d.COMPLETED),
-            progress=self._u64(d.PROGRESS),
-            progress_at=self._f64(d.PROGRESS_AT),
-            phase_at=self._f64(d.PHASE_AT),
-            step_s=self._f64(d.STEP_S),
+            flags=layout.Flag(self._u32(layout.FLAGS)),
+            step=self._u64(layout.STEP),
+            completed=self._u64(layout.COMPLETED),
+            progress=self._u64(layout.PROGRESS),
+            progress_at=self._f64(layout.PROGRESS_AT),
+            phase_at=self._f64(layout.PHASE_AT),
+            step_s=self._f64(layout.STEP_S),
             batch=BatchId(epoch, ordinal, digest) if ordinal else None,
-            total_steps=self._u64(d.TOTAL_STEPS),
-            ack_seq=self._u64(d.ACK_SEQ),
-            beat_at=self._f64(d.BEAT_AT),
+            total_steps=self._u64(layout.TOTAL_STEPS),
+            ack_seq=self._u64(layout.ACK_SEQ),
+            beat_at=self._f64(layout.BEAT_AT),
             coll_seq=entered,
             coll_done=done,
-            coll_entered_at=self._f64(d.COLL_ENTERED_AT),
-            coll_left_at=self._f64(d.COLL_LEFT_AT),
-            coll_bytes=self._u64(d.COLL_BYTES),
-            coll_group=self._u32(d.COLL_GROUP),
-            coll_op=d.OPS[op] if op < len(d.OPS) else "other",
+            coll_entered_at=self._f64(layout.COLL_ENTERED_AT),
+            coll_left_at=self._f64(layout.COLL_LEFT_AT),
+            coll_bytes=self._u64(layout.COLL_BYTES),
+            coll_group=self._u32(layout.COLL_GROUP),
+            coll_op=layout.OPS[op] if op < len(layout.OPS) else "other",
             metrics=self._metrics(),
-            memory_step=memory - 1 if (memory := self._u64(d.MEMORY_STEP)) else None,
-            memory_bytes=self._u64(d.MEMORY_BYTES),
-            staged_bytes=self._u64(d.STAGED_BYTES),
-            state_bytes=self._u64(d.STATE_BYTES),
-            device_wait=self._f64(d.DEVICE_WAIT),
+            memory_step=memory - 1 if (memory := self._u64(layout.MEMORY_STEP)) else None,
+            memory_bytes=self._u64(layout.MEMORY_BYTES),
+            staged_bytes=self._u64(layout.STAGED_BYTES),
+            state_bytes=self._u64(layout.STATE_BYTES),
+            device_wait=self._f64(layout.DEVICE_WAIT),
             device=self._device_status(),
             gpu_memory=self._gpu_memory(),
-            left_newest=self._f64(newest_slot + 24) > 0.0,
-            account=unpack_accounts(self._steady(d.TIME_ACCOUNT, RECORD.size)).get(rank),
+            left_newest=self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0,
+            account=unpack_accounts(self._steady(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
             meetings=MeetingPosition(
-                self._u64(d.MEETINGS_COMPLETED), self._u32(d.MEETING_CHANNEL), bool(block[d.COLL_IN_BACKGROUND])
+                self._u64(layout.MEETINGS_COMPLETED),
+                self._u32(layout.MEETING_CHANNEL),
+                bool(block[layout.COLL_IN_BACKGROUND]),
             ),
         )
 
@@ -171,72 +176,85 @@ class HeartbeatReader:
         return first_copy if first_copy == second_copy else self._map[at : at + size]
 
     def _loader(self) -> LoaderInfo | None:
-        raw = self._steady(d.SLOWEST_LOADER, LOADER.size)
+        raw = self._steady(layout.SLOWEST_LOADER, LOADER.size)
         if not raw.strip(b"\0"):
             return None
         where, workers, persistent = LOADER.unpack(raw)
         return LoaderInfo(where.rstrip(b"\0").decode("utf-8", "replace"), workers, persistent)
 
-    def _gpu_memory(self) -> d.GpuMemory | None:
-        places = range(len(d.GpuMemory._fields))
-        memory = d.GpuMemory(*(self._u64(d.GPU_MEMORY + place * d.U64.size) for place in places))
+    def _gpu_memory(self) -> layout.GpuMemory | None:
+        places = range(len(layout.GpuMemory._fields))
+        memory = layout.GpuMemory(*(self._u64(layout.GPU_MEMORY + place * layout.U64.size) for place in places))
         return memory if memory.limit else None
 
     def _metrics(self) -> dict[str, Any]:
         """Return the rank's metrics, or none if it is just writing them."""
-        lock = self._u32(d.METRICS_LOCK)
-        size = self._u32(d.METRICS_LEN)
-        if not size or lock & 1 or size > d.METRICS_MAX:
+        lock = self._u32(layout.METRICS_LOCK)
+        size = self._u32(layout.METRICS_LEN)
+        if not size or lock & 1 or size > layout.METRICS_MAX:
             return {}
-        raw = bytes(self._map[d.METRICS : d.METRICS + size])
-        return parse_object(raw) if self._u32(d.METRICS_LOCK) == lock else {}
+        raw = bytes(self._map[layout.METRICS : layout.METRICS + size])
+        return parse_object(raw) if self._u32(layout.METRICS_LOCK) == lock else {}
 
     def _device_status(self) -> DeviceStatus | None:
         """Return the device's status, or None unless it was sampled since the host last moved."""
-        lock = self._u64(d.DEVICE_LOCK)
+        lock = self._u64(layout.DEVICE_LOCK)
         if not lock or lock & 1:
             return None
-        status = DeviceStatus.unpack(self._map[d.DEVICE_STATUS : d.DEVICE_STATUS + PACKED_SIZE])
-        current = status.host_moved_at == max(self._f64(d.PROGRESS_AT), self._f64(d.COLL_ENTERED_AT))
-        return status if current and self._u64(d.DEVICE_LOCK) == lock else None
+        status = DeviceStatus.unpack(self._map[layout.DEVICE_STATUS : layout.DEVICE_STATUS + PACKED_SIZE])
+        current = status.host_moved_at == max(self._f64(layout.PROGRESS_AT), self._f64(layout.COLL_ENTERED_AT))
+        return status if current and self._u64(layout.DEVICE_LOCK) == lock else None
 
     def ring(self) -> list[CollectiveRecord]:
         """The last collectives, oldest first, after the oldest unfinished ones that the ring has lost."""
-        lost = self._records(d.OLDEST_AT, d.OLDEST_SLOTS, after=self._u64(d.COLL_DONE))
-        return sorted([*lost, *self._records(d.RING_AT, d.RING_SLOTS, after=0)], key=lambda record: record.sequence)
+        lost = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))
+        latest = self._records(layout.RING_AT, layout.RING_SLOTS, after=0)
+        return sorted([*lost, *latest], key=lambda record: record.sequence)
 
     def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
-        for at in range(start, start + slots * d.SLOT_SIZE, d.SLOT_SIZE):
-            seq, size, entered, left, group_seq, group, op, blocking, module, step = d.RING.unpack_from(self._map, at)
+        for at in range(start, start + slots * layout.SLOT_SIZE, layout.SLOT_SIZE):
+            fields = layout.RING.unpack_from(self._map, at)
+            seq, size, entered, left, group_seq, group, op, blocking, module, step = fields
             if seq > after:
-                name = d.OPS[op] if op < len(d.OPS) else "other"
-                yield CollectiveRecord(seq, name, group, size, entered, left, step, group_seq, bool(blocking), module)
+                name = layout.OPS[op] if op < len(layout.OPS) else "other"
+                yield CollectiveRecord(
+                    sequence=seq,
+                    op=name,
+                    group=group,
+                    bytes=size,
+                    entered_at=entered,
+                    left_at=left,
+                    step=step,
+                    group_sequence=group_seq,
+                    blocking=bool(blocking),
+                    module=module,
+                )
 
     def request_flight_dump(self) -> None:
         """Ask the rank to dump torch's flight recorder."""
-        d.U64.pack_into(self._map, d.FLIGHT_ASKED, self._u64(d.FLIGHT_ASKED) + 1)
+        layout.U64.pack_into(self._map, layout.FLIGHT_ASKED, self._u64(layout.FLIGHT_ASKED) + 1)
 
     def request_profile(self, request: int) -> None:
         """Ask the rank for a profile, or withdraw that with 0."""
-        self._map[d.PROFILE_ASKED : d.PROFILE_ASKED + d.U64.size] = d.U64.pack(request)
+        self._map[layout.PROFILE_ASKED : layout.PROFILE_ASKED + layout.U64.size] = layout.U64.pack(request)
 
     def request_abort(self) -> None:
         """Ask the rank to abort its device communicators."""
-        d.U8.pack_into(self._map, d.ABORT_ASKED, 1)
+        layout.U8.pack_into(self._map, layout.ABORT_ASKED, 1)
 
-    def limit_memory(self, use: d.RankMemory, limit: int, *, wanted: bool) -> None:
+    def limit_memory(self, use: layout.RankMemory, limit: int, *, wanted: bool) -> None:
         """Say how much the node's ranks may hold for `use`, and whether they must free what they hold."""
-        at = d.MEMORY_LIMITS + use * d.U64.size
-        self._map[at : at + d.U64.size] = d.U64.pack(limit + 1)  # pack_into would clear the bytes first
-        self._map[d.MEMORY_WANTED + use] = wanted
+        at = layout.MEMORY_LIMITS + use * layout.U64.size
+        self._map[at : at + layout.U64.size] = layout.U64.pack(limit + 1)  # pack_into would clear the bytes first
+        self._map[layout.MEMORY_WANTED + use] = wanted
 
     def delay_snapshots(self, until: float) -> None:
         """Hold back periodic snapshots until this monotonic time. The request lapses by itself if the agent stalls."""
-        self._map[d.MIRROR_BUSY_UNTIL : d.MIRROR_BUSY_UNTIL + d.F64.size] = d.F64.pack(until)
+        self._map[layout.MIRROR_BUSY_UNTIL : layout.MIRROR_BUSY_UNTIL + layout.F64.size] = layout.F64.pack(until)
 
     def write_order(
         self,
-        kind: d.StopKind,
+        kind: layout.StopKind,
         sequence: int,
         step: int,
         confirmed: int,
@@ -246,13 +264,12 @@ class HeartbeatReader:
     ) -> None:
         """Overwrite the control block. The rank reads it at the start of its next step."""
         # An odd lock tells the rank that a write is under way.
-        lock = self._u64(d.ORDER_AT) | 1
-        d.U64.pack_into(self._map, d.ORDER_AT, lock)
+        lock = self._u64(layout.ORDER_AT) | 1
+        layout.U64.pack_into(self._map, layout.ORDER_AT, lock)
 
-        encoded = why.encode("utf-8", "replace")[: d.ORDER_REASON_SIZE - 1]
-        self._map[d.ORDER_REASON_AT : d.ORDER_REASON_AT + d.ORDER_REASON_SIZE] = encoded.ljust(
-            d.ORDER_REASON_SIZE, b"\0"
-        )
+        encoded = why.encode("utf-8", "replace")[: layout.ORDER_REASON_SIZE - 1]
+        reason_end = layout.ORDER_REASON_AT + layout.ORDER_REASON_SIZE
+        self._map[layout.ORDER_REASON_AT : reason_end] = encoded.ljust(layout.ORDER_REASON_SIZE, b"\0")
 
-        d.ORDER.pack_into(self._map, d.ORDER_AT, lock, kind, signal, sequence, step, confirmed, deadline)
-        d.U64.pack_into(self._map, d.ORDER_AT, lock + 1)
+        layout.ORDER.pack_into(self._map, layout.ORDER_AT, lock, kind, signal, sequence, step, confirmed, deadline)
+        layout.U64.pack_into(self._map, layout.ORDER_AT, lock + 1)

@@ -49,7 +49,10 @@ class RowFlag(IntFlag):
     """It makes no progress, but uses files or the network, prints, or has started a child process."""
 
 
-_FINISHED, _STEPPING, _DONE = int(RowFlag.FINISHED), int(RowFlag.STEPPING), int(Phase.DONE)
+# Plain integers, which `count_completed` tests much faster than enum members.
+_FINISHED: Final = int(RowFlag.FINISHED)
+_STEPPING: Final = int(RowFlag.STEPPING)
+_DONE: Final = int(Phase.DONE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,10 +191,15 @@ def count_completed(block: bytes) -> tuple[int, int]:
         op = row[15]
         if phase >= len(Phase) or op >= len(OPS):
             return 0, 0
-        ended = flags & _FINISHED or phase == _DONE
-        done = 0 if not flags & _STEPPING else step if ended else max(step - 1, 0)
-        least = done if least is None else min(least, done)
-        ranks = ranks + 1
+
+        if not flags & _STEPPING:
+            completed = 0
+        elif flags & _FINISHED or phase == _DONE:
+            completed = step
+        else:
+            completed = max(step - 1, 0)  # `step` is still under way
+        least = completed if least is None else min(least, completed)
+        ranks += 1
     return ranks, least or 0
 
 

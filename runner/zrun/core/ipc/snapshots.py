@@ -57,8 +57,9 @@ def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
     with suppress(OSError), os.scandir(folder) as entries:  # not pathlib: the agent calls this throughout training
         for entry in entries:
             with suppress(OSError):
-                if named := parse_link(os.readlink(entry.path)):  # noqa: PTH115
-                    files.setdefault(named[0], {})[named[1]] = entry.path
+                if rank_and_kind := parse_link(os.readlink(entry.path)):  # noqa: PTH115
+                    rank, kind = rank_and_kind
+                    files.setdefault(rank, {})[kind] = entry.path
     return files
 
 
@@ -156,7 +157,10 @@ def read_checksum(path: str) -> str:
     try:
         with Path(path).open("rb", buffering=0) as file:
             length = os.fstat(file.fileno()).st_size
-            return _read_trailer(file.fileno(), length)[3].hex() if length >= SEAL.size else ""
+            if length < SEAL.size:
+                return ""
+            *_, digest = _read_trailer(file.fileno(), length)
+            return digest.hex()
     except (OSError, ValueError):
         return ""
 

@@ -54,7 +54,7 @@ class Account(NamedTuple):
     """One rank's account, the difference of two readings, or the mean of several ranks."""
 
     sees: int
-    """SEES_READS and SEES_WAITS, which say what the rank can measure."""
+    """A combination of SEES_READS and SEES_WAITS, which say what the rank can measure."""
     steps: float
     total_s: float
     parts_s: tuple[float, ...]
@@ -111,11 +111,12 @@ def unpack_accounts(block: bytes) -> dict[int, Account]:
     """Return the accounts by rank, without malformed ones."""
     if len(block) % RECORD.size:
         return {}
-    return {
-        record[0]: Account(record[1], record[2], record[3], record[4:])
-        for record in RECORD.iter_unpack(block)
-        if record[2] > 0 and math.isfinite(sum(record[2:]))
-    }
+
+    accounts = {}
+    for rank, sees, steps, total_s, *parts_s in RECORD.iter_unpack(block):
+        if steps > 0 and math.isfinite(sum((steps, total_s, *parts_s))):
+            accounts[rank] = Account(sees, steps, total_s, tuple(parts_s))
+    return accounts
 
 
 def pack_accounts(accounts: dict[int, Account]) -> bytes:

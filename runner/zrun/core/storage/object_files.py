@@ -103,7 +103,8 @@ class NewObject:
 
     def discard(self) -> None:
         """Abort the upload unless it has finished."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is None:
             return
         with contextlib.suppress(Exception):  # `abort_uploads` removes any remaining parts later

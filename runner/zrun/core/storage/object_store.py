@@ -43,9 +43,8 @@ def _file_system(scheme: str, process: int) -> Any:  # noqa: ARG001 - a client d
     try:
         return fsspec.filesystem(scheme, skip_instance_cache=True, **options)
     except ImportError:
-        raise make_missing_client_error(
-            scheme, str(implementation["class"]).partition(".")[0] if implementation else f"a client of {scheme}"
-        ) from None
+        package = str(implementation["class"]).partition(".")[0] if implementation else f"a client of {scheme}"
+        raise make_missing_client_error(scheme, package) from None
     except Exception as error:  # exception types vary by client
         raise convert_error(error, ObjectPath(scheme, "")) from error
 
@@ -182,8 +181,10 @@ class ObjectStore:
     @contextlib.contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:
         """Open a checkpoint. Object stores have no read locks, so this does not prevent deletion."""
-        if sizes is None and MANIFEST not in (sizes := self.files(folder)):
-            raise FileNotFoundError(f"{folder} is gone")
+        if sizes is None:
+            sizes = self.files(folder)
+            if MANIFEST not in sizes:
+                raise FileNotFoundError(f"{folder} is gone")
         yield ObjectFolder(folder, sizes, self._range)
 
     def _s3_caller(self, place: ObjectPath) -> Callable[..., Any]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
-_URL: Final = re.compile(r"([a-z][a-z0-9+.-]*)://(.*)", re.DOTALL)
+_URL: Final = re.compile(r"(?P<scheme>[a-z][a-z0-9+.-]*)://(?P<rest>.*)", re.DOTALL)
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _NO_STORES: Final = {
     "memory": "this store is not shared between processes",
@@ -54,17 +54,20 @@ StoragePath = Path | ObjectPath
 def is_url(text: str) -> bool:
     """Whether `text` is an object store URL. `file://` counts as a path."""
     url = _URL.match(text)
-    return url is not None and url[1] != "file"
+    return url is not None and url["scheme"] != "file"
 
 
 def parse_location(text: str, under: Path | None = None) -> StoragePath:
     """Parse a URL or a path, which is relative to `under`. Raises ValueError for an invalid URL."""
-    found = _URL.match(text)
-    if found is not None and found[1] != "file":
+    url = _URL.match(text)
+    if url is None:
+        path = Path(text)
+    elif url["scheme"] == "file":
+        path = Path(unquote("/" + url["rest"].lstrip("/")))
+    else:
         if reason := find_url_problem(text):
             raise ValueError(f"{text}: {reason}")
-        return ObjectPath(found[1], re.sub("/+", "/", found[2]).rstrip("/"))
-    path = Path(unquote("/" + found[2].lstrip("/"))) if found is not None else Path(text)
+        return ObjectPath(url["scheme"], re.sub("/+", "/", url["rest"]).rstrip("/"))
     return under / path if under is not None else path
 
 
@@ -84,8 +87,7 @@ def find_url_problem(text: str) -> str:
     if url is None:
         return ""
 
-    scheme = url[1]
-    rest = url[2]
+    scheme, rest = url.groups()
     if scheme == "file":
         return "" if rest.startswith("/") else f"a file URL needs three slashes: file:///{rest.lstrip('/')}"
     if scheme in _NO_STORES:

@@ -72,7 +72,8 @@ def list_uploads(call: Callable[..., Any], prefix: str) -> list[tuple[str, str]]
     markers: dict[str, str] = {}
     while True:
         page = call("list_multipart_uploads", Prefix=prefix, **markers)
-        uploads += [(one["Key"], one["UploadId"]) for one in page.get("Uploads", ()) if one["Key"].startswith(prefix)]
+        entries = page.get("Uploads", ())
+        uploads += [(entry["Key"], entry["UploadId"]) for entry in entries if entry["Key"].startswith(prefix)]
 
         following = {name: page[f"Next{name}"] for name in ("KeyMarker", "UploadIdMarker") if page.get(f"Next{name}")}
         if not page.get("IsTruncated") or not following or following == markers:

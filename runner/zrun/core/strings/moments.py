@@ -55,9 +55,9 @@ def _readings(parts: dict[str, str], this_year: int) -> Iterator[float]:
     """Yield the Unix times that these parts may mean: in local time or UTC, and without a year, in any recent one."""
     name = parts["month"].lower()
     month = _MONTHS.index(name) + 1 if name in _MONTHS else int(name)
-    rest = [int(parts.get(part, 0)) for part in ("day", "hour", "minute")]
+    day, hour, minute = (int(parts.get(part, 0)) for part in ("day", "hour", "minute"))
     years = [2000 + int(parts["year"]) % 100] if "year" in parts else range(this_year - 1, this_year + 2)
     for year in years:
         for zone in (None, timezone.utc):
             with suppress(ValueError):  # no such day or hour
-                yield datetime(year, month, rest[0], rest[1], rest[2], tzinfo=zone).timestamp()
+                yield datetime(year, month, day, hour, minute, tzinfo=zone).timestamp()

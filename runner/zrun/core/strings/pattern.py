@@ -14,7 +14,7 @@ class Pattern:
         options = re2.Options()
         options.log_errors = False
         try:
-            self._found = re2.compile(text, options=options)
+            self._regex = re2.compile(text, options=options)
         except re2.error as error:
             message = error.args[0] if error.args else ""
             raise ValueError(
@@ -23,4 +23,4 @@ class Pattern:
         self.pattern = text
 
     def search(self, text: str, /) -> object:
-        return self._found.search(text.encode("utf-8", "replace"))
+        return self._regex.search(text.encode("utf-8", "replace"))

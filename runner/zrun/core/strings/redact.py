@@ -89,7 +89,10 @@ class Redactor:
         forms: set[str] = set()
         for value in self._values:
             lines = value.splitlines()
-            for part in {value, *(line for line in lines if len(lines) > 1 and len(line) >= LONG_LINE)}:
+            parts = {value}
+            if len(lines) > 1:
+                parts.update(line for line in lines if len(line) >= LONG_LINE)
+            for part in parts:
                 forms |= {form for form in _forms(part) if len(form) >= SHORTEST}
         self._forms = sorted(forms, key=len, reverse=True)
         self.active = bool(forms)

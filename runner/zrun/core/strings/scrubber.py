@@ -60,19 +60,31 @@ class Scrubber:
 def find_secrets(words: tuple[str, ...]) -> frozenset[str]:
     """Return the credentials in a command that are long enough to be hidden wherever they appear."""
     text = json.dumps(words, ensure_ascii=False)
-    return frozenset(one for one in (*_named_values(text), *_FORMATS.findall(text)) if len(one) >= _SHORTEST_GUESS)
+    candidates = [*_named_values(text), *_FORMATS.findall(text)]
+    return frozenset(candidate for candidate in candidates if len(candidate) >= _SHORTEST_GUESS)
 
 
 @lru_cache(1024)
 def scrub_words(words: tuple[str, ...]) -> tuple[str, ...]:
     """Return a command without its credentials."""
     scrub = Scrubber(find_secrets(words)).scrub
-    named = [re.fullmatch(r"--[\w.-]+", before) and looks_secret(before) for before in ("", *words)]
-    return tuple(MASK if named[at] and not word.startswith("-") else scrub(word) for at, word in enumerate(words))
+    clean_words = []
+    previous = ""
+    for word in words:
+        follows_secret_option = re.fullmatch(r"--[\w.-]+", previous) and looks_secret(previous)
+        if follows_secret_option and not word.startswith("-"):
+            clean_words.append(MASK)
+        else:
+            clean_words.append(scrub(word))
+        previous = word
+    return tuple(clean_words)
 
 
 def _named_values(text: str) -> Iterator[str]:
-    return (one["value"] for named in _NAMED for one in named.finditer(text) if looks_secret(one["name"]))
+    for pattern in _NAMED:
+        for match in pattern.finditer(text):
+            if looks_secret(match["name"]):
+                yield match["value"]
 
 
 def _hide_value(match: re.Match[str]) -> str:

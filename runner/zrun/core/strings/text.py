@@ -10,10 +10,11 @@ BORDER: Final = 1000
 def map_leaves(value: Any, kind: type, change: Callable[[Any], Any], *, keys: bool = False) -> Any:
     """Return a copy of nested dicts and lists, with `change` applied to each item of this kind."""
     if isinstance(value, dict):
-        return {
-            change(key) if keys and isinstance(key, kind) else key: map_leaves(child, kind, change, keys=keys)
-            for key, child in value.items()
-        }
+        mapped = {}
+        for key, child in value.items():
+            new_key = change(key) if keys and isinstance(key, kind) else key
+            mapped[new_key] = map_leaves(child, kind, change, keys=keys)
+        return mapped
     if isinstance(value, list | tuple):
         return [map_leaves(child, kind, change, keys=keys) for child in value]
     return change(value) if isinstance(value, kind) else value

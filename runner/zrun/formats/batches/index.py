@@ -103,5 +103,6 @@ def ordinal_of_step(step: int, skip: Iterable[str]) -> int:
     """Return the ordinal of a step's batch. Skipping leaves a gap in ordinals, but not in steps."""
     ordinal = step
     for left_out in sorted(set(map(ordinal_of, skip))):
-        ordinal += left_out <= ordinal
+        if left_out <= ordinal:
+            ordinal += 1
     return ordinal

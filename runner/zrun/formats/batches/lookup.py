@@ -36,7 +36,8 @@ def look_up(
 
     if facts is None or names_content(batch or ""):
         return _describe_recorded(run, skip, step, batch)
-    step = latest if step is None and batch is None else step
+    if step is None and batch is None:
+        step = latest
     return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
 
 
@@ -54,6 +55,23 @@ def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
         yield rank, RankRecord(paths)
 
 
+def _describe_share(rank: int, record: RankRecord, batch: str) -> dict[str, Any] | None:
+    """Describe a *share*, which is one batch of one rank. Return None unless all of it is on record."""
+    samples = record.samples(batch)
+    if samples is None:
+        return None
+    share: dict[str, Any] = {"rank": rank, "batch": batch, "samples": samples}
+    if parts := record.stream_batches(batch):
+        share["stream_batches"] = [part.number for part in parts]
+    return share
+
+
+def _name_query(step: int | None, batch: str | None) -> str:
+    if batch is not None:
+        return f"batch {batch}"
+    return f"the batch of step {step}" if step else "a training batch"
+
+
 def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
     """Describe the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which.
 
@@ -61,7 +79,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
     For a step, `earlier` has the attempts in which it got other batches. For an id, `uses` has every step that got it.
     """
     if batch is not None:
-        _parse_id(batch)
+        _parse_id(batch)  # raises for a malformed id
 
     versions: list[dict[str, Any]] = []
     uses: set[tuple[int, int]] = set()
@@ -70,19 +88,23 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         for rank, record in _rank_records(run.batch_records(attempt)):
             if step is None and batch is None:
                 step = max(record.steps, default=None)
-            for name in [batch] if batch is not None else record.steps.get(step or 0, []):
-                if (samples := record.samples(name)) is not None:
-                    shares.append({"rank": rank, "batch": name, "samples": samples})
-                    if parts := record.stream_batches(name):
-                        shares[-1]["stream_batches"] = [part.number for part in parts]
-                    uses |= {(attempt, used) for used in record.steps_of(name)} if batch is not None else set()
-        if shares and not any(all(share in one["ranks"] for share in shares) for one in versions):
+            names = [batch] if batch is not None else record.steps.get(step or 0, [])
+            for name in names:
+                share = _describe_share(rank, record, name)
+                if share is None:
+                    continue
+                shares.append(share)
+                if batch is not None:
+                    uses |= {(attempt, used) for used in record.steps_of(name)}
+
+        # An attempt adds nothing if a newer one has read the same.
+        is_repetition = any(all(share in version["ranks"] for share in shares) for version in versions)
+        if shares and not is_repetition:
             versions.append({"attempt": attempt, "ranks": shares})
 
     if not versions:
-        asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
         raise NotFoundError(
-            f"{run.job} has no record of {asked}",
+            f"{run.job} has no record of {_name_query(step, batch)}",
             "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
         )
 
@@ -92,8 +114,8 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
     step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
     return {
         "batch": first_batch,
-        "epoch": position and position.epoch,
-        "ordinal": position and position.ordinal,
+        "epoch": position.epoch if position else None,
+        "ordinal": position.ordinal if position else None,
         "skipped": first_batch in skip,
         "step": None if first_batch in skip else step,
         "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
@@ -137,7 +159,10 @@ def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
         listing = manifest.scan(checkpoints, tensors=False)
     except OSError:
         return None
-    return next((one.manifest.cursor.get("data") for one in listing if one.manifest is not None), None)
+    for checkpoint in listing:
+        if checkpoint.manifest is not None:
+            return checkpoint.manifest.cursor.get("data")
+    return None
 
 
 def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, batch: str | None) -> dict[str, Any]:

@@ -79,11 +79,17 @@ class RecordWriter:
     ) -> None:
         """Record a batch. `samples`, and the pass that the batch is `of`, are lists that are already in JSON."""
         line = f'{{"batch":"{batch}"'
-        line += f',"step":{step}' if step else ""
-        line += f',"parts":{json.dumps(parts)}' if parts else ""
-        line += f',"samples":{samples}' if samples else ""
-        line += f',"stream":{json.dumps(stream)}' if stream else ""
-        self._append(line + (f',"pass":{of}' if of else ""))
+        if step:
+            line += f',"step":{step}'
+        if parts:
+            line += f',"parts":{json.dumps(parts)}'
+        if samples:
+            line += f',"samples":{samples}'
+        if stream:
+            line += f',"stream":{json.dumps(stream)}'
+        if of:
+            line += f',"pass":{of}'
+        self._append(line)
 
     def renumber(self, was: int, step: int) -> None:
         """Record that the batches filed under the step `was` belong to `step`."""
@@ -112,7 +118,7 @@ class RecordWriter:
         with suppress(OSError):
             if self._size >= SEGMENT_BYTES:
                 self._file.close()
-                self._number = self._number + 1
+                self._number += 1
                 self._size = 0
                 segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
             if not self._file.is_open():
@@ -143,7 +149,7 @@ class RankRecord:
 
     @classmethod
     def read(cls, folder: Path, rank: int) -> "RankRecord":
-        return cls([segment_path(folder, *segment) for segment in list_segments(folder) if segment[0] == rank])
+        return cls([segment_path(folder, rank, number) for owner, number in list_segments(folder) if owner == rank])
 
     def _add(self, line: dict[str, Any]) -> None:
         if "was" in line:
@@ -153,8 +159,10 @@ class RankRecord:
 
         batch = str(line["batch"])
         parts = [*map(str, line["parts"])] if "parts" in line else []
-        if parts or isinstance(line.get("samples"), list):
-            self._contents[batch] = {"parts": parts} if parts else {"samples": line["samples"]}
+        if parts:
+            self._contents[batch] = {"parts": parts}
+        elif isinstance(line.get("samples"), list):
+            self._contents[batch] = {"samples": line["samples"]}
         elif "stream" in line:
             number, digest = line["stream"]
             self._contents[batch] = {"stream": [StreamBatch(int(number), digest)]}

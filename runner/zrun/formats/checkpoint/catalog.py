@@ -67,7 +67,7 @@ class Catalog:
     shared: dict[str, Listing]
     per_rank: dict[str, list[Listing]]
     layouts: list[list[Run]]
-    _found: dict[tuple[int, Sizes, Sizes], list[Piece]] = field(default_factory=dict, compare=False, repr=False)
+    _overlaps: dict[tuple[int, Sizes, Sizes], list[Piece]] = field(default_factory=dict, compare=False, repr=False)
     """The cached answers of `overlapping`."""
 
     def to_json(self) -> dict[str, Any]:
@@ -91,11 +91,12 @@ class Catalog:
 
     def overlapping(self, name: str, offsets: Sizes, shape: Sizes) -> list[Piece]:
         """The pieces of a tensor's common copy that have an element in common with this part of it."""
-        key = self.shared[name].layout, offsets, shape
-        if key not in self._found:
-            runs = self.layouts[key[0]]
-            self._found[key] = [run.piece(index) for run in runs for index in run.overlapping(offsets, shape)]
-        return self._found[key]
+        layout = self.shared[name].layout
+        key = (layout, offsets, shape)
+        if key not in self._overlaps:
+            runs = self.layouts[layout]
+            self._overlaps[key] = [run.piece(index) for run in runs for index in run.overlapping(offsets, shape)]
+        return self._overlaps[key]
 
     def own(self, name: str, rank: int) -> list[Piece]:
         """The pieces of a rank's own copy of a tensor. There are none if it shares the common copy."""
@@ -132,19 +133,24 @@ def _between(indices: range, first: int, step: int, low: int, high: int) -> rang
         return indices if low <= first <= high else range(0)
     if step < 0:
         return _between(indices, -first, -step, -high, -low)
-    return range(max(indices.start, -((first - low) // step)), min(indices.stop, (high - first) // step + 1))
+    lowest = -((first - low) // step)  # (low - first) / step, rounded up
+    highest = (high - first) // step
+    return range(max(indices.start, lowest), min(indices.stop, highest + 1))
 
 
 def pack_ranks(ranks: Iterable[int]) -> list[list[int]]:
     """Describe ascending ranks by the [start, stop, step] of a few ranges: 0, 2, 4 become [[0, 5, 2]]."""
     packed: list[list[int]] = []
     for rank in ranks:
-        if packed and packed[-1][1] - packed[-1][0] == 1:
-            packed[-1][1:] = rank + 1, rank - packed[-1][0]
-        elif packed and packed[-1][1] - 1 + packed[-1][2] == rank:
-            packed[-1][1] = rank + 1
-        else:
-            packed.append([rank, rank + 1, 1])
+        if packed:
+            start, stop, step = packed[-1]
+            last = stop - 1
+            if last == start:  # the second rank of a range determines its step
+                step = rank - start
+            if rank == last + step:
+                packed[-1] = [start, rank + 1, step]
+                continue
+        packed.append([rank, rank + 1, 1])
     return packed
 
 

@@ -51,7 +51,8 @@ class _CrcHasher:
     def join(self, following: "_CrcHasher") -> None:
         """Continue with the data that another hasher has seen. This one must have seen whole pieces only."""
         self.sums += following.sums
-        self.crc, self.size = following.crc, self.size + following.size
+        self.crc = following.crc
+        self.size += following.size
 
     def hexdigest(self) -> str:
         end = self.crc.to_bytes(4, "little") + self.size.to_bytes(8, "little")
@@ -86,11 +87,11 @@ class Check:
 
     def __init__(self, wanted: str) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
-        self._taken = start(algorithm)
-        self.update = self._taken.update
+        self._hasher = start(algorithm)
+        self.update = self._hasher.update
 
     def passed(self) -> bool:
-        return self._taken.hexdigest() == self._wanted
+        return self._hasher.hexdigest() == self._wanted
 
 
 class Part(NamedTuple):
@@ -109,7 +110,8 @@ class SplitCheck:
 
     def __init__(self, wanted: str, size: int, min_part: int) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
-        step = -(-min_part // _PIECE) * _PIECE if algorithm == _LARGE else size + 1
+        pieces_per_part = (min_part + _PIECE - 1) // _PIECE
+        step = pieces_per_part * _PIECE if algorithm == _LARGE else size + 1
         self.parts = [Part(at, min(at + step, size), start(algorithm)) for at in range(0, max(size, 1), step)]
 
     def passed(self) -> bool:

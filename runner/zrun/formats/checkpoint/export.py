@@ -49,7 +49,7 @@ class ExportResult:
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """One chunk to copy. Its tensor starts at byte `at` of the output file."""
+    """One chunk to copy. Its tensor starts at byte `at` of the output file, whose descriptor is `target`."""
 
     name: str
     tensor: TensorEntry
@@ -138,7 +138,8 @@ def _publish(unfinished: Path, target: Path) -> None:
 
 def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
     """Return the total number of bytes that `export` will report to `on_bytes`. An outline is enough."""
-    total = sum(_bytes(manifest.tensors[name]) for name in _select_tensors(manifest, only_model=only_model)[0])
+    names, _ = _select_tensors(manifest, only_model=only_model)
+    total = sum(_bytes(manifest.tensors[name]) for name in names)
     return max(0, total - manifest.omitted.bytes) if manifest.omitted is not None else total
 
 
@@ -234,15 +235,15 @@ def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
 
     for block in read_blocks(source, chunk.start, chunk.end):
         check.update(block)
-        read_end = read_end + len(block)
+        read_end += len(block)
         rest = block
         while len(rest):
             if not run_left:
                 run_offset, run_left = next(runs)
             written = os.pwrite(move.target, rest[:run_left], move.at + run_offset)
             rest = rest[written:]
-            run_offset = run_offset + written
-            run_left = run_left - written
+            run_offset += written
+            run_left -= written
         advance(len(block))
 
     if read_end < chunk.end:

@@ -145,7 +145,7 @@ class Manifest:
         if self.omitted is None:
             del members["omitted"]
         if self.catalog is None:
-            members["files"] = [{k: v for k, v in _members(f).items() if "index" not in k} for f in self.files]
+            members["files"] = [_without_index(file) for file in self.files]
         else:
             members |= {"tensors": {}, "values": _pack_holders(self.values), "catalog": self.catalog.to_json()}
 
@@ -168,23 +168,19 @@ class Manifest:
                 )
             _check_seal(text)
 
-            known = {
-                declared.name: value[declared.name]
-                for declared in fields(cls)
-                if declared.name in value and declared.name != "catalog"
-            }
+            names = [declared.name for declared in fields(cls) if declared.name != "catalog"]
+            known = {name: value[name] for name in names if name in value}
             known["files"] = [ShardFile(**file) for file in known["files"]]
-            known["tensors"] = {
-                name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
-                for name, t in (known["tensors"] if tensors else {}).items()
-            }
+            listed = known["tensors"] if tensors else {}
+            known["tensors"] = {name: _parse_tensor(entry) for name, entry in listed.items()}
 
             if value["format"] == OMITTING_FORMAT:
                 known["omitted"] = Omitted(**value["omitted"])
             if value["format"] != LISTING_FORMAT:
                 known["values"] = _unpack_holders(known["values"])
                 if tensors:
-                    known["catalog"] = catalog = Catalog.from_json(value["catalog"])
+                    catalog = Catalog.from_json(value["catalog"])
+                    known["catalog"] = catalog
                     known["tensors"] = _outline(catalog, rank)
             return cls(**known)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -207,17 +203,27 @@ class Manifest:
             for piece in layouts[listing.layout]:
                 add(name, piece)
         for name, listings in catalog.per_rank.items():
-            for piece in (piece for listing in listings for piece in layouts[listing.layout]):
-                add(per_rank_name(name, piece.rank), piece)
+            for listing in listings:
+                for piece in layouts[listing.layout]:
+                    add(per_rank_name(name, piece.rank), piece)
         return replace(self, tensors=tensors)
 
 
 def find_chunk(file: str, index: FileIndex, name: str, piece: Piece) -> Chunk:
     """Look up a piece of the tensor `name` in the index of its file. Raises CheckpointError."""
     for start, end, offsets, shape, digest in index.get(name, ()):
-        if (tuple(offsets), tuple(shape)) == piece[1:]:
+        if tuple(offsets) == piece.offsets and tuple(shape) == piece.shape:
             return Chunk(file, start, end, offsets, shape, digest)
     raise CheckpointError(f"{name}: rank {piece.rank} has not stored its part at {list(piece.offsets)}")
+
+
+def _without_index(file: ShardFile) -> dict[str, Any]:
+    """Return a file's entry in LISTING_FORMAT, which has no indexes."""
+    return {name: value for name, value in _members(file).items() if "index" not in name}
+
+
+def _parse_tensor(entry: dict[str, Any]) -> TensorEntry:
+    return TensorEntry(entry["dtype"], entry["shape"], [Chunk(**chunk) for chunk in entry["chunks"]])
 
 
 def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
@@ -230,8 +236,10 @@ def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
                 runs = catalog.layouts[layout]
                 if rank is None:
                     holders[layout] = {piece.rank for piece in catalog.pieces(layout)}
+                elif any(run.of_rank(rank) for run in runs):
+                    holders[layout] = {rank}
                 else:
-                    holders[layout] = {rank if any(run.of_rank(rank) for run in runs) else runs[0].rank}
+                    holders[layout] = {runs[0].rank}
             tensors |= {
                 per_rank_name(name, holder): TensorEntry(dtype, shape, []) for holder in sorted(holders[layout])
             }
@@ -243,12 +251,16 @@ def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:
     keys: dict[tuple[int, ...], list[str]] = {}
     for key, ranks in values.get(HOLDERS, {}).items():
         keys.setdefault(tuple(ranks), []).append(key)
-    return values | {HOLDERS: [[pack_ranks(ranks), held] for ranks, held in keys.items()]} if keys else values
+    if not keys:
+        return values
+    return values | {HOLDERS: [[pack_ranks(ranks), held] for ranks, held in keys.items()]}
 
 
 def _unpack_holders(values: dict[str, Any]) -> dict[str, Any]:
     lists = [(unpack_ranks(packed), keys) for packed, keys in values.get(HOLDERS, ())]
-    return values | {HOLDERS: {key: ranks for ranks, keys in lists for key in keys}} if lists else values
+    if not lists:
+        return values
+    return values | {HOLDERS: {key: ranks for ranks, keys in lists for key in keys}}
 
 
 def _members(value: Any) -> dict[str, Any]:
@@ -368,8 +380,11 @@ def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> 
 
     Unreadable claims are ignored: a claim is complete before the first step, so such an attempt never trained.
     """
-    late = [b for b, resumed in claimed.items() if b > attempt and resumed is not None and resumed < step]
-    return min(late) if late else None
+    for other_attempt in sorted(claimed):
+        resumed_from = claimed[other_attempt]
+        if other_attempt > attempt and resumed_from is not None and resumed_from < step:
+            return other_attempt
+    return None
 
 
 def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:
@@ -456,11 +471,11 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     else:
         checkpoints = [_inspect(place, step_in_name, {}, _damaged(place.parent), tensors=False)]
 
-    steps = [
-        f.step
-        for f in checkpoints
-        if f.trouble or (f.state == "complete" and f.manifest and job in (None, f.manifest.job))
-    ]
+    steps = []
+    for checkpoint in checkpoints:
+        is_of_job = checkpoint.manifest is not None and job in (None, checkpoint.manifest.job)
+        if checkpoint.trouble or (checkpoint.state == "complete" and is_of_job):
+            steps.append(checkpoint.step)
     return max(steps, default=None)
 
 

@@ -39,9 +39,12 @@ def pinned(directory: StoragePath, checkpoints: Sequence[CheckpointInfo]) -> set
     pinned_steps: set[int] = set()
     for name in get_storage(folder).files(folder):
         match = _PIN.fullmatch(name)
-        one = by_step.get(int(match[1])) if match else None
-        if one is not None and _read_job(folder / name) in {None, one.manifest.job if one.manifest else None}:
-            pinned_steps.add(one.step)
+        checkpoint = by_step.get(int(match[1])) if match else None
+        if checkpoint is None:
+            continue
+        job = checkpoint.manifest.job if checkpoint.manifest else None
+        if _read_job(folder / name) in {None, job}:
+            pinned_steps.add(checkpoint.step)
     return pinned_steps
 
 

@@ -50,7 +50,7 @@ def plan_pruning(
     directory: StoragePath, checkpoints: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
 ) -> list[RetentionDecision]:
     """Apply the retention policy, taking pins, readers, claims and added files into account. Raises OSError."""
-    claimed = claims(directory)
+    resume_step = newest_resume_step(claims(directory))
     store = get_storage(directory)
     protected = ProtectedSteps(
         pinned=pins.pinned(directory, checkpoints),
@@ -60,7 +60,7 @@ def plan_pruning(
             if checkpoint.manifest is not None and store.being_read(checkpoint.path)
         },
         # An attempt that started from scratch also claims step 0, which needs no protection.
-        resumed_from={base} if (base := newest_resume_step(claimed)) else set(),
+        resumed_from={resume_step} if resume_step else set(),
     )
     return retention.apply_policy(checkpoints, keep, protected, damaged_too=damaged_too, changes_of=_describe_changes)
 
@@ -140,7 +140,9 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     Its files are deleted only when it has no readers. One with added files is set aside instead, with a warning, and
     the result is False. One that was written in place stays there, because no save needs its name. Raises OSError.
     """
-    reason = find_reason_to_keep(SavedState(changes=describe_added(find_added(entry))), Occasion.REWRITTEN)
+    state = SavedState(changes=describe_added(find_added(entry)))
+    reason = find_reason_to_keep(state, Occasion.REWRITTEN)
+
     place = entry
     if isinstance(directory, Path) and isinstance(entry, Path) and not parse_prefix(entry.name):
         if reason:
@@ -207,8 +209,8 @@ def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
         attempt_state = "is over" if attempt < newest else "may be writing it"
         remains.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {attempt_state}", now_unix))
 
-    for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
-        if isinstance(directory, Path):
+    if isinstance(directory, Path):
+        for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
             folder = directory / CONTROL / name
             entries = sorted(folder.iterdir()) if folder.is_dir() else []
             remains += [_leftover(entry, description, now_unix) for entry in entries]
@@ -230,8 +232,9 @@ def empty_trash(directory: StoragePath) -> None:
     if not isinstance(directory, Path):
         return  # object stores have no trash
     folder = directory / CONTROL / "trash"
-    for entry in sorted(folder.iterdir()) if folder.is_dir() else ():
-        _empty(entry)
+    if folder.is_dir():
+        for entry in sorted(folder.iterdir()):
+            _empty(entry)
 
 
 def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:

@@ -91,9 +91,11 @@ def apply_policy(
             reason = find_reason_to_keep(state, ground)
 
         if reason:
-            decisions.append(RetentionDecision(checkpoint, True, reason, has_added_files=reason == state.changes))
+            decisions.append(
+                RetentionDecision(checkpoint, keep=True, reason=reason, has_added_files=reason == state.changes)
+            )
         else:
-            decisions.append(RetentionDecision(checkpoint, False, _deletion_reason(checkpoint, keep)))
+            decisions.append(RetentionDecision(checkpoint, keep=False, reason=_deletion_reason(checkpoint, keep)))
     return decisions
 
 
@@ -109,10 +111,16 @@ def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]
     """
     is_finite = [checkpoint.manifest.finite_loss if checkpoint.manifest else None for checkpoint in complete]
     if True in is_finite:
-        first = is_finite.index(True)
-        return list(complete[first : first + BEFORE_BAD_LOSS]) if first else []
+        newest_good = is_finite.index(True)
+        if newest_good == 0:  # the training is healthy
+            return []
+        return list(complete[newest_good : newest_good + BEFORE_BAD_LOSS])
+
     if False in is_finite:
-        return list(complete[len(is_finite) - is_finite[::-1].index(False) :][:BEFORE_BAD_LOSS])
+        # Every known loss is bad, so keep the checkpoints that precede all of those.
+        oldest_bad = max(index for index, finite in enumerate(is_finite) if finite is not None)
+        older = complete[oldest_bad + 1 :]
+        return list(older[:BEFORE_BAD_LOSS])
     return []
 
 

@@ -72,13 +72,16 @@ def parse_header(path: Path) -> Header:
             if length > min(HEADER_LIMIT, size - 8):
                 raise CheckpointError(f"{path.name}: header of {length} bytes in a file of {size}")
             header = json.loads(file.read(length))
-        metadata, begin = header.pop("__metadata__", None) or {}, 8 + length
-        tensors = {
-            name: HeaderEntry(str(t["dtype"]), [int(n) for n in t["shape"]], begin + int(a), begin + int(b))
-            for name, t in header.items()
-            for a, b in [t["data_offsets"]]
-        }
-        return Header(tensors, {str(k): str(v) for k, v in metadata.items()}, range(begin, size))
+
+        metadata = header.pop("__metadata__", None) or {}
+        data_start = 8 + length
+        tensors = {}
+        for name, entry in header.items():
+            start, end = entry["data_offsets"]
+            dtype = str(entry["dtype"])
+            shape = [int(extent) for extent in entry["shape"]]
+            tensors[name] = HeaderEntry(dtype, shape, data_start + int(start), data_start + int(end))
+        return Header(tensors, {str(key): str(value) for key, value in metadata.items()}, range(data_start, size))
     except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
         raise CheckpointError(f"{path.name}: not a safetensors file: {type(error).__name__}: {error}") from error
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage import reads
@@ -29,8 +29,13 @@ _BATCH_BYTES: Final = 16 << 20
 """Small tensors are verified in batches of about this many bytes."""
 
 Advance = Callable[[int], None]
-Piece = tuple[str, str, Chunk]
-"""(tensor, dtype, chunk)"""
+
+
+class _NamedChunk(NamedTuple):
+    """A chunk, with the name of its tensor."""
+
+    name: str
+    chunk: Chunk
 
 
 class _ReadProblem(str):
@@ -95,7 +100,8 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
             return VerifyResult(folder, manifest, manifest.bytes, [str(error)])
         problems = list(index_problems.values()) or check_coverage(manifest)
 
-        pieces, files = _chunks_of(manifest), [shard for shard in manifest.files if shard.path not in index_problems]
+        pieces = _chunks_of(manifest)
+        files = [shard for shard in manifest.files if shard.path not in index_problems]
         for start in range(0, len(files), MAX_OPEN_FILES):
             place.close_files()
             batch = files[start : start + MAX_OPEN_FILES]
@@ -122,7 +128,7 @@ def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -
 
 
 def _start_file(
-    pool: ThreadPoolExecutor, place: OpenFolder, shard: ShardFile, chunks: list[Piece], advance: Advance
+    pool: ThreadPoolExecutor, place: OpenFolder, shard: ShardFile, chunks: list[_NamedChunk], advance: Advance
 ) -> Callable[[], list[str]]:
     """Start verifying a file, and return a function that waits for its problems."""
     handle, problem = _open_file(place, shard)
@@ -152,19 +158,19 @@ def serialize_callback(on_bytes: Advance | None) -> Advance:
     return advance
 
 
-def _chunks_of(manifest: Manifest) -> dict[str, list[Piece]]:
+def _chunks_of(manifest: Manifest) -> dict[str, list[_NamedChunk]]:
     """Group the chunks by file, sorted by offset."""
-    chunks: dict[str, list[Piece]] = {shard.path: [] for shard in manifest.files}
+    chunks: dict[str, list[_NamedChunk]] = {shard.path: [] for shard in manifest.files}
     for name, tensor in manifest.tensors.items():
         for chunk in tensor.chunks:
             if not chunk.is_omitted:
-                chunks.get(chunk.file, []).append((name, tensor.dtype, chunk))
+                chunks.get(chunk.file, []).append(_NamedChunk(name, chunk))
     for shard in manifest.files:
         if shard.index_digest:
             index = Chunk(shard.path, shard.index_start, shard.bytes, [], [], shard.index_digest)
-            chunks[shard.path].append((INDEX, "U8", index))
+            chunks[shard.path].append(_NamedChunk(INDEX, index))
     for pieces in chunks.values():
-        pieces.sort(key=lambda item: (item[2].start, item[2].end))
+        pieces.sort(key=lambda piece: (piece.chunk.start, piece.chunk.end))
     return chunks
 
 
@@ -180,15 +186,17 @@ def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, st
         raise
     except OSError as error:
         return None, _describe(shard.path, error)
-    return file, "" if file.bytes == shard.bytes else f"{shard.path} has {file.bytes} bytes, not {shard.bytes}"
+    if file.bytes != shard.bytes:
+        return file, f"{shard.path} has {file.bytes} bytes, not {shard.bytes}"
+    return file, ""
 
 
-def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
-    batch: list[Piece] = []
+def _batch_chunks(chunks: list[_NamedChunk]) -> Iterator[list[_NamedChunk]]:
+    batch: list[_NamedChunk] = []
     size = 0
     for piece in chunks:
         batch.append(piece)
-        size += piece[2].end - piece[2].start
+        size += piece.chunk.end - piece.chunk.start
         if size >= _BATCH_BYTES:
             yield batch
             batch = []
@@ -196,11 +204,12 @@ def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
     yield batch
 
 
-def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advance: Advance) -> list[str]:
+def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[_NamedChunk], advance: Advance) -> list[str]:
     """Verify the header, and that the tensors cover the rest of the file."""
-    header_end = chunks[0][2].start if chunks else shard.bytes
-    ends = [header_end, *(chunk.end for _, _, chunk in chunks)]
-    begins = [*(chunk.start for _, _, chunk in chunks), shard.bytes]
+    header_end = chunks[0].chunk.start if chunks else shard.bytes
+    # Without gaps or overlaps, each part of the file ends where the next one begins.
+    ends = [header_end, *(chunk.end for _, chunk in chunks)]
+    begins = [*(chunk.start for _, chunk in chunks), shard.bytes]
     try:
         if ends == begins and digest(file, 0, header_end, shard.digest, advance):
             return []
@@ -211,9 +220,9 @@ def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advanc
     return [f"{shard.path}: digest mismatch outside its tensors"]
 
 
-def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance: Advance) -> list[str]:
+def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[_NamedChunk], advance: Advance) -> list[str]:
     problems: list[str] = []
-    for name, _, chunk in batch:
+    for name, chunk in batch:
         try:
             is_intact = digest(file, chunk.start, chunk.end, chunk.digest, advance)
         except StoreError:

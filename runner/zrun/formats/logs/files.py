@@ -94,7 +94,7 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
         return  # the log does not exist yet or was just removed
 
     with file:
-        size = file.seek(0, 2)
+        size = file.seek(0, os.SEEK_END)
         at = size if end is None else min(size, end)
         lowest = 0 if most is None else max(0, at - most)
 
@@ -170,9 +170,14 @@ def _find_error_offsets(file: Any) -> Iterator[int]:
 
         lines_end = block.rfind(b"\n") + 1
         begin = 0
-        while places := [place for sign in patterns if (place := block.find(sign, begin, lines_end)) >= 0]:
-            found = min(places)
-            yield block_offset + block.rfind(b"\n", 0, found) + 1
-            begin = block.find(b"\n", found) + 1
-        block_offset = block_offset + lines_end
+        while True:
+            hits = [block.find(pattern, begin, lines_end) for pattern in patterns]
+            first_hit = min((hit for hit in hits if hit >= 0), default=None)
+            if first_hit is None:
+                break
+            line_start = block.rfind(b"\n", 0, first_hit) + 1
+            yield block_offset + line_start
+            begin = block.find(b"\n", first_hit) + 1
+
+        block_offset += lines_end
         rest = block[lines_end:]

@@ -61,7 +61,7 @@ class FileFollower:
             return b""
 
         try:
-            self._know(handle)
+            self._update_gap(handle)
             at = self.end
             data = os.pread(handle, most, at)
             while data and b"\n" not in data and (more := os.pread(handle, most, at + len(data))):
@@ -74,7 +74,7 @@ class FileFollower:
         self.place = LogPosition(gap.offset(at + len(complete_lines)), self.place.inode, gap)
         return complete_lines
 
-    def _know(self, handle: int) -> None:
+    def _update_gap(self, handle: int) -> None:
         """Look for the gap again if the file has been replaced, which shows in a new inode."""
         status = os.fstat(handle)
         if status.st_ino != self.place.inode:
@@ -86,7 +86,7 @@ class FileFollower:
         except OSError:
             return
         try:
-            self._know(handle)
+            self._update_gap(handle)
             end = _last_newline(handle, os.fstat(handle).st_size)
         finally:
             os.close(handle)

@@ -13,6 +13,7 @@ from typing import Any, Final
 _KEY: Final = b'"left_out": '
 _WIDTH: Final = 20
 """The number in a marker is padded to this width, because its value depends on the marker's own length."""
+_END: Final = b"}\n"
 _BLOCK: Final = 1 << 20
 _LONGEST_LINE: Final = 8 << 20
 _MARGIN: Final = 2 * _LONGEST_LINE
@@ -48,29 +49,37 @@ def gap_line(beside: dict[str, Any], at: int, resumes: int) -> tuple[bytes, Gap]
 
     The marker copies its fields from `beside`, the first line after the gap.
     """
-    fields = {**{k: v for k, v in beside.items() if k != "fields"}, "level": "warning"}
-    text = f"[zrun: {resumes - at} bytes of log left out here, logs.max_size]"
-    fields = {**fields, "msg": text}
-    head = json.dumps(fields, ensure_ascii=False).encode("utf-8", "backslashreplace")[:-1] + b", " + _KEY
-    size = len(head) + _WIDTH + 2
-    left = resumes - at - size
-    return head + str(left).rjust(_WIDTH).encode() + b"}\n", Gap(at, at + size, left)
+    fields = {key: value for key, value in beside.items() if key != "fields"}
+    fields["level"] = "warning"
+    fields["msg"] = f"[zrun: {resumes - at} bytes of log left out here, logs.max_size]"
+    encoded = json.dumps(fields, ensure_ascii=False).encode("utf-8", "backslashreplace")
+    head = encoded.removesuffix(b"}") + b", " + _KEY
+
+    size = len(head) + _WIDTH + len(_END)
+    shift = resumes - at - size
+    return head + str(shift).rjust(_WIDTH).encode() + _END, Gap(at, at + size, shift)
 
 
 def find_gap(handle: int, size: int) -> Gap:
     """Find the gap in an open log. Script output cannot imitate it, since its quotes are escaped. Raises OSError."""
     at = 0
-    overlap = len(_KEY) + _WIDTH + 2
+    overlap = len(_KEY) + _WIDTH + len(_END)
     farthest = size // 4 + _MARGIN
     while at < farthest:
         block = os.pread(handle, _BLOCK + overlap, at)
         if not block:
             break
-        found = block.find(_KEY)
-        digits = block[found + len(_KEY) : found + overlap - 2]
-        if found >= 0 and block[found + overlap - 2 : found + overlap] == b"}\n" and digits.strip().isdigit():
-            return _gap_ending(handle, at + found + overlap, int(digits))
-        at += _BLOCK if found < 0 else found + 1
+        key_start = block.find(_KEY)
+        if key_start < 0:
+            at += _BLOCK
+            continue
+
+        digits_start = key_start + len(_KEY)
+        digits_end = digits_start + _WIDTH
+        digits = block[digits_start:digits_end]
+        if block.startswith(_END, digits_end) and digits.strip().isdigit():
+            return _gap_ending(handle, at + digits_end + len(_END), int(digits))
+        at += key_start + 1
     return Gap()
 
 

@@ -63,4 +63,5 @@ def partial_marker_length(data: bytes) -> int:
 
 
 def _mark(match: re.Match[bytes]) -> Mark:
-    return Mark(int(match[1]), match[2].decode("ascii", "replace"), float(match[3]))
+    step, batch, at = match.groups()
+    return Mark(int(step), batch.decode("ascii", "replace"), float(at))

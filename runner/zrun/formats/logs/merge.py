@@ -98,7 +98,9 @@ def last_lines(
             for rank in wanted.of(logs_files.ranks(folder, attempt))
         ]
         merged = merge_by_time(tails)
-        lines = (merged if remaining is None else merged[-remaining:]) + lines
+        if remaining is not None:
+            merged = merged[-remaining:]
+        lines = merged + lines
     return lines
 
 
@@ -116,9 +118,13 @@ def first_error(
         log_of = partial(folder.rank_log, attempt)
 
         lines = _from_earliest_error(map(log_of, causes), count, wanted)
-        if causes and not lines and not _from_earliest_error(map(log_of, causes), 1, Filter()):
-            lines = logs_files.tail(log_of(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
-        if lines := lines or _from_earliest_error(map(log_of, ranks), count, wanted):
+        if causes and not lines:
+            has_any_error = bool(_from_earliest_error(map(log_of, causes), 1, Filter()))
+            if not has_any_error:
+                lines = logs_files.tail(log_of(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
+        if not lines:
+            lines = _from_earliest_error(map(log_of, ranks), count, wanted)
+        if lines:
             return lines
     return []
 

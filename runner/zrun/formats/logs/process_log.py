@@ -102,7 +102,9 @@ def format_for_display(text: str) -> str:
     line = parse_object(text) if text.startswith("{") else {}
     if "msg" not in line:
         return text
-    fields = {k: v for k, v in line.items() if k not in {"ts", "level", "program", "msg", "why", "exception"} and v}
+
+    standard_keys = {"ts", "level", "program", "msg", "why", "exception"}
+    fields = {name: value for name, value in line.items() if name not in standard_keys and value}
     details = f" ({', '.join(f'{name} {value}' for name, value in fields.items())})" if fields else ""
     why = f": {line['why']}" if line.get("why") else ""
     trace = f"\n{line['exception']}" if line.get("exception") else ""

@@ -19,4 +19,6 @@ def loss_priority(name: str) -> int:
     words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
     if LOSS not in words or words & _NOT_A_LOSS:
         return 0
-    return 3 if name == LOSS else 1 if words & _EVALUATION else 2
+    if name == LOSS:
+        return 3
+    return 1 if words & _EVALUATION else 2

@@ -43,10 +43,15 @@ class Record:
     def parse(cls, line: bytes) -> "Record | None":
         """Return None for a damaged line. Unknown keys are ignored."""
         try:
-            found = json.loads(line)
-            numbers = (int(found[key]) for key in ("attempt", "rank", "step", "n"))
-            attempt, rank, step, n = numbers
-            return cls(float(found["at"]), attempt, rank, step, n, dict(found["values"]))
+            fields = json.loads(line)
+            return cls(
+                at=float(fields["at"]),
+                attempt=int(fields["attempt"]),
+                rank=int(fields["rank"]),
+                step=int(fields["step"]),
+                n=int(fields["n"]),
+                values=dict(fields["values"]),
+            )
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             return None
 

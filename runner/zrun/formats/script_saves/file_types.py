@@ -49,7 +49,8 @@ def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
     shapes = set()
     queue = list[Any]([value])
     for member in queue:  # grows during the iteration
-        if "param_groups" in (member if isinstance(member, dict) else getattr(member, "__dict__", ())):
+        names = member if isinstance(member, dict) else getattr(member, "__dict__", ())
+        if "param_groups" in names:
             contents |= Holds.OPTIMIZER
         elif isinstance(member, dict | list | tuple) and len(queue) + len(member) < _MAX_VALUES:
             queue += member.values() if isinstance(member, dict) else member
@@ -57,8 +58,12 @@ def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
             contents |= Holds.WEIGHTS
         elif hasattr(type(member), "requires_grad") and not member.is_nested:
             shapes.add(tuple(member.shape))
-    enough = 10 * sum(map(math.prod, shapes & trained)) >= sum(map(math.prod, trained))  # one of several models
-    return contents | Holds.WEIGHTS if enough else contents
+
+    saved_elements = sum(map(math.prod, shapes & trained))
+    trained_elements = sum(map(math.prod, trained))
+    if 10 * saved_elements >= trained_elements:  # a tenth is enough, because it may be one of several models
+        contents |= Holds.WEIGHTS
+    return contents
 
 
 def kind_of_name(path: Path) -> Kind:

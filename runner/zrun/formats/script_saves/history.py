@@ -48,15 +48,18 @@ def replay(entries: Sequence[Entry]) -> Files:
     for entry in entries:
         match entry["event"]:
             case "written":
-                known = files.pop(path := Path(entry["path"]), None)
-                if known or not (entry["setup"] and has_steps):
+                path = Path(entry["path"])
+                previous = files.pop(path, None)  # so that it is added again as the newest
+                is_of_set_up = previous is None and entry["setup"] and has_steps
+                if not is_of_set_up:
                     kind = Kind(entry["kind"])
                     files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save_of(entry), entry.get("step", 0))
             case "logged" if has_steps:
                 files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
             case "moved":
                 if file := files.pop(Path(entry["path"]), None):
-                    files.pop(target := Path(entry["target"]), None)
+                    target = Path(entry["target"])
+                    files.pop(target, None)
                     files[target] = file
             case "removed":
                 files.pop(Path(entry["path"]), None)
@@ -90,7 +93,9 @@ def has_concurrent_groups(entries: Sequence[Entry]) -> bool:
 def checkpoints(files: Files) -> Files:
     """Return the files that hold training state or, if there are none, the auxiliary ones."""
     files = {path: file for path, file in files.items() if file.kind}
-    final = {path: file for path, file in files.items() if not is_temporary(path)} or files
+    final = {path: file for path, file in files.items() if not is_temporary(path)}
+    if not final:  # temporary names count only if there are no others
+        final = files
     best = max((file.kind for file in final.values()), default=None)
     return {path: file for path, file in final.items() if file.kind is best}
 

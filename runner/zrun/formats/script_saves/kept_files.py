@@ -56,7 +56,8 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
 def link(path: Path, place: Path) -> None:
     """Keep a file or a whole folder by hard links, which take no space."""
     if is_folder(path):
-        shutil.copytree(path, unfinished := _temporary_name(place), symlinks=True, copy_function=os.link)
+        unfinished = _temporary_name(place)
+        shutil.copytree(path, unfinished, symlinks=True, copy_function=os.link)
         unfinished.rename(place)
     else:
         os.link(path, place, follow_symlinks=False)

@@ -49,7 +49,7 @@ class Ledger:
             try:
                 line = self._unwritten.popleft()
                 self._write(line)
-            except IndexError:
+            except IndexError:  # the queue is empty
                 return
             except OSError as error:
                 self._unwritten.appendleft(line)

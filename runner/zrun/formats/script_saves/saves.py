@@ -63,10 +63,11 @@ class Save:
 
     def is_side_file(self, path: Path) -> bool:
         """Whether it holds nothing trained, as scores do, and lies apart from the files that do."""
-        if self.holds.get(path, True) or any(map(path.is_relative_to, self.folders)):
+        holds_nothing_trained = path in self.holds and not self.holds[path]
+        if not holds_nothing_trained or any(map(path.is_relative_to, self.folders)):
             return False
-        places = {one.parent for one, holds in self.holds.items() if holds & Holds.WEIGHTS}
-        return bool(places) and path.parent not in places
+        weight_folders = {file.parent for file, holds in self.holds.items() if holds & Holds.WEIGHTS}
+        return bool(weight_folders) and path.parent not in weight_folders
 
 
 def replay(entries: Sequence[Entry]) -> list[Save]:
@@ -75,60 +76,111 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
     A script that has loaded a save may write its files again before the next step. They are still that save's.
     If the script deletes some of them then, the save is damaged only by the loss of a file that it has resumed from.
     """
-    saves: dict[SaveId, Save] = {}
-    owners: dict[Path, Save] = {}
-    sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
-    read: dict[int, dict[Path, SaveId | None]] = {}  # what each attempt has resumed from, until its first step
-
-    def release(path: Path, by: Save | None) -> None:
-        if (owner := owners.pop(path, None)) is not None:
-            if owner is not by and path in owner.state_files:
-                owner.lost.add(path)
-            del owner.files[path]
-            if owner is by:
-                owner.layout.discard(path)
-
+    world_sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
+    state = _Replay(world_sizes)
     for entry in entries:
-        event = entry["event"]
-        key = SaveId(entry["attempt"], entry.get("step", 0))
-        if event in ("written", "made") and entry.get("step") and not entry.get("setup"):
-            save = saves.setdefault(key, Save(key, world_size=sizes.get(key.attempt)))
-            save.writers.add(entry["rank"])
-            path = Path(entry["path"])
-            if event == "made":
-                save.folders.add(path)
-            else:
-                release(path, save)
-                owners[path], save.files[path] = save, Kind(entry["kind"])
-                save.layout.add(path)
-                if entry.get("holds") is not None:
-                    save.holds[path] = Holds(entry["holds"])
-                save.foreground &= save_of(entry) is not None
-            if event == "made" or entry.get("new"):
-                save.created.add(path)
-        elif event == "resumed" and "path" in entry:
-            read.setdefault(key.attempt, {})[Path(entry["path"])] = save_of(entry)
-        elif event == "stepped":
-            read.pop(key.attempt, None)
-        elif event == "written" and (owner := owners.get(path := Path(entry["path"]))) is not None:
-            if owner.id != save_of(entry):
-                release(path, saves.get(key))
-        elif event == "removed" and (owner := owners.get(path := Path(entry["path"]))) is not None:
-            loaded = read.get(key.attempt, {})
-            is_spare = owner.id in loaded.values() and path not in loaded
-            release(path, owner if is_spare else saves.get(key))
-        elif event == "moved" and (owner := owners.get(source := Path(entry["path"]))) is not None:
-            release(target := Path(entry["target"]), saves.get(key))
-            owners[target], owner.files[target] = owners.pop(source), owner.files.pop(source)
-            if source in owner.holds:
-                owner.holds[target] = owner.holds.pop(source)
-            if owner.id == key:
-                owner.layout = owner.layout - {source} | {target}
-                if entry.get("new"):
-                    owner.created.add(target)
-        elif event == "continued" and key in saves:
-            saves[key].continued.add(entry["rank"])
-    return sorted(saves.values(), key=lambda save: save.id)
+        state.apply(entry)
+    return sorted(state.saves.values(), key=lambda save: save.id)
+
+
+class _Replay:
+    """Builds the saves from the ledger, one entry at a time.
+
+    Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, its owner
+    releases it. That damages the owner if the file held state, unless it was the owner's own doing.
+    """
+
+    def __init__(self, world_sizes: dict[int, int | None]) -> None:
+        self.saves: dict[SaveId, Save] = {}
+        self._world_sizes = world_sizes
+        self._owners: dict[Path, Save] = {}
+        self._loaded: dict[int, dict[Path, SaveId | None]] = {}
+        """The files that each attempt has resumed from, until its first step."""
+
+    def apply(self, entry: Entry) -> None:
+        current = SaveId(entry["attempt"], entry.get("step", 0))
+        is_in_training = bool(current.step) and not entry.get("setup")
+        match entry["event"]:
+            case "written" | "made" if is_in_training:
+                self._add(entry, current)
+            case "written":
+                self._overwrite_in_set_up(entry, current)
+            case "removed":
+                self._remove(entry, current)
+            case "moved":
+                self._move(entry, current)
+            case "resumed" if "path" in entry:
+                self._loaded.setdefault(current.attempt, {})[Path(entry["path"])] = save_of(entry)
+            case "stepped":
+                self._loaded.pop(current.attempt, None)
+            case "continued" if current in self.saves:
+                self.saves[current].continued.add(entry["rank"])
+
+    def _add(self, entry: Entry, current: SaveId) -> None:
+        """Add a file that was written, or a folder that was made, to the save of the current step."""
+        save = self.saves.setdefault(current, Save(current, world_size=self._world_sizes.get(current.attempt)))
+        save.writers.add(entry["rank"])
+        path = Path(entry["path"])
+        if entry["event"] == "made":
+            save.folders.add(path)
+            save.created.add(path)
+            return
+
+        self._release(path, by=save)
+        self._owners[path] = save
+        save.files[path] = Kind(entry["kind"])
+        save.layout.add(path)
+        if entry.get("holds") is not None:
+            save.holds[path] = Holds(entry["holds"])
+        if save_of(entry) is None:
+            save.foreground = False
+        if entry.get("new"):
+            save.created.add(path)
+
+    def _overwrite_in_set_up(self, entry: Entry, current: SaveId) -> None:
+        path = Path(entry["path"])
+        owner = self._owners.get(path)
+        if owner is not None and owner.id != save_of(entry):
+            self._release(path, by=self.saves.get(current))
+
+    def _remove(self, entry: Entry, current: SaveId) -> None:
+        path = Path(entry["path"])
+        owner = self._owners.get(path)
+        if owner is None:
+            return
+
+        # If the script has resumed from the save without this file, then the save does not need it.
+        loaded = self._loaded.get(current.attempt, {})
+        is_spare = owner.id in loaded.values() and path not in loaded
+        self._release(path, by=owner if is_spare else self.saves.get(current))
+
+    def _move(self, entry: Entry, current: SaveId) -> None:
+        source = Path(entry["path"])
+        owner = self._owners.get(source)
+        if owner is None:
+            return
+
+        target = Path(entry["target"])
+        self._release(target, by=self.saves.get(current))
+        self._owners[target] = self._owners.pop(source)
+        owner.files[target] = owner.files.pop(source)
+        if source in owner.holds:
+            owner.holds[target] = owner.holds.pop(source)
+
+        if owner.id == current:  # the save is still under way, and gives a file its final name
+            owner.layout = (owner.layout - {source}) | {target}
+            if entry.get("new"):
+                owner.created.add(target)
+
+    def _release(self, path: Path, by: Save | None) -> None:
+        owner = self._owners.pop(path, None)
+        if owner is None:
+            return
+        if owner is by:
+            owner.layout.discard(path)
+        elif path in owner.state_files:
+            owner.lost.add(path)
+        del owner.files[path]
 
 
 def missing(save: Save, saves: Sequence[Save]) -> str | None:
@@ -152,10 +204,12 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
     own_folders = {pattern(folder) for folder in save.folders}
     required: Counter[str] | None = None
     for other in saves:
-        if other.finished and other.foreground and other.world_size == save.world_size:
-            theirs = _patterns({path for path in other.layout if not other.is_side_file(path)})
-            if own_patterns & theirs or own_folders & {pattern(path.parent) for path in other.layout}:
-                required = theirs if required is None else required & theirs
+        if not (other.finished and other.foreground and other.world_size == save.world_size):
+            continue
+        other_patterns = _patterns({path for path in other.layout if not other.is_side_file(path)})
+        # Two saves are similar if they have a kind of file or of folder in common.
+        if own_patterns & other_patterns or own_folders & {pattern(path.parent) for path in other.layout}:
+            required = other_patterns if required is None else required & other_patterns
     return required or Counter()
 
 
