@@ -1,4 +1,8 @@
-"""Decides from measured times whether a stopping job can still save, or should write the snapshot that it has."""
+"""Decides from measured times whether a stopping job can still save, or should write the snapshot that it has.
+
+A preempted job has a deadline. A final save loses no step, but the ranks must first finish the steps up to it. The
+snapshot in host memory is older, but can be written as soon as the ranks are killed.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +20,7 @@ def write_limit_s(size: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class SaveTimes:
-    """A time that has not been measured is zero."""
+    """The measured durations that a final save depends on. A time that has not been measured is zero."""
 
     step_s: float
     save_s: float

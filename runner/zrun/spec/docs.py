@@ -54,35 +54,37 @@ A script without steps gets the warning at its end.
 def render_docs() -> str:
     """Return the reference page as Markdown."""
     parts = [_HEAD, "## Fields\n", _table(JOB)]
-    for one in JOB.fields:
-        parts += _sections(one, one.name)
+    for field in JOB.fields:
+        parts += _sections(field, field.name)
     parts += ["## `restart.rules[]`\n", _table(RULE), "`match` takes exactly one of:\n", _table(Match())]
     parts += ["## `notify[]`\n", _table(NOTIFY)]
     parts += ["## Fields that need a kind of script\n", _EFFECTS, _effects_table()]
     return "\n".join(parts).rstrip() + "\n"
 
 
-def _sections(one: Field, path: str) -> list[str]:
-    if not isinstance(one.kind, Block):
+def _sections(field: Field, path: str) -> list[str]:
+    if not isinstance(field.kind, Block):
         return []
+
     parts = [f"## `{path}`\n"]
     if path == "plan":
         parts.append("These fields are the [options of `zrun plan`](cli.md#zrun-plan), and do not affect training.\n")
-    elif one.kind is BUDGETS:
+    elif field.kind is BUDGETS:
         parts.append(_budgets())
     else:
-        parts.append(_table(one.kind))
-    for inner in one.kind.fields:
+        parts.append(_table(field.kind))
+
+    for inner in field.kind.fields:
         parts += _sections(inner, f"{path}.{inner.name}")
     return parts
 
 
 def _table(block: Block) -> str:
     lines = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
-    for one in block.fields:
-        if not isinstance(one.kind, Block) or one.required:  # the other blocks have their own sections
-            meaning = re.sub(r"\(docs/reference/(\S+)\)", r"([details](\1))", one.doc)
-            cells = (f"`{one.name}`", _name_value(one.kind.expects), _default(block, one), meaning)
+    for field in block.fields:
+        if not isinstance(field.kind, Block) or field.required:  # the other blocks have their own sections
+            meaning = re.sub(r"\(docs/reference/(\S+)\)", r"([details](\1))", field.doc)
+            cells = (f"`{field.name}`", _name_value(field.kind.expects), _default(block, field), meaning)
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
 
@@ -96,7 +98,7 @@ def _name_value(expects: str) -> str:
 
 def _budgets() -> str:
     """Describe the budgets once, because they differ only in their defaults."""
-    defaults = ", ".join(f"`{one.name}: {_default(BUDGETS, one).strip('`')}`" for one in BUDGETS.fields)
+    defaults = ", ".join(f"`{field.name}: {_default(BUDGETS, field).strip('`')}`" for field in BUDGETS.fields)
     value = BUDGETS.fields[0].kind.expects
     return (
         f"The budget of a [fault class](faults.md#classes-and-budgets) is {value}. "
@@ -114,22 +116,23 @@ def _effects_table() -> str:
     return "\n".join(["| Fields | Have an effect only with |", "|---|---|", *rows]) + "\n"
 
 
-def _default(block: Block, one: Field) -> str:
-    value = block.default(one)
+def _default(block: Block, field: Field) -> str:
+    value = block.default(field)
     if value is REQUIRED:
         return "required"
-    shown = one.kind.show(value)
+    shown = field.kind.show(value)
     return "" if shown is OMIT or shown is None else f"`{_flow(shown)}`"
 
 
 def _flow(value: Any) -> str:
+    """Format a value as YAML on one line."""
     match value:
         case bool():
             return str(value).lower()
         case dict():
-            return "{" + ", ".join(f"{name}: {_flow(one)}" for name, one in value.items()) + "}"
+            return "{" + ", ".join(f"{name}: {_flow(entry)}" for name, entry in value.items()) + "}"
         case list():
-            return "[" + ", ".join(_flow(one) for one in value) + "]"
+            return "[" + ", ".join(_flow(entry) for entry in value) + "]"
         case _:
             return str(value)
 

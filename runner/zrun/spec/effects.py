@@ -1,4 +1,8 @@
-"""Finds the entries of core/field_effects.py that a job sets."""
+"""Finds the fields that a job sets, but that act only on some kinds of script.
+
+core/field_effects.py has an *entry* for each such field, or for one form of its value. zrun warns about a job's entries
+that turn out to have no effect on its script.
+"""
 
 from collections.abc import Iterator
 from typing import Any

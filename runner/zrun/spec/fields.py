@@ -74,13 +74,17 @@ class Match(Block):
         if values is BAD:
             return BAD
         if len(values) != 1:
-            found = "none" if not values else "several"
+            how_many = "none" if not values else "several"
             hint = "write one rule per condition" if values else "for example {exit_code: 75}"
-            return self.reject(node, f"{path}: exactly one condition is required, found {found}", problems, hint)
-        return tuple(values.get(one.targets[0]) for one in self.fields)
+            return self.reject(node, f"{path}: exactly one condition is required, found {how_many}", problems, hint)
+        return tuple(values.get(field.targets[0]) for field in self.fields)
 
     def show(self, value: Any) -> Any:
-        return {one.name: one.kind.show(part) for one, part in zip(self.fields, value, strict=True) if part is not None}
+        return {
+            field.name: field.kind.show(part)
+            for field, part in zip(self.fields, value, strict=True)
+            if part is not None
+        }
 
 
 STANDBY: Final = Block(
@@ -582,9 +586,9 @@ JOB: Final = Block(
 
 def paths(block: Block = JOB, prefix: str = "") -> tuple[str, ...]:
     """The dotted names of all fields."""
-    found: list[str] = []
-    for one in block.fields:
-        found.append(prefix + one.name)
-        if isinstance(one.kind, Block):
-            found += paths(one.kind, f"{prefix}{one.name}.")
-    return tuple(found)
+    names: list[str] = []
+    for field in block.fields:
+        names.append(prefix + field.name)
+        if isinstance(field.kind, Block):
+            names += paths(field.kind, f"{prefix}{field.name}.")
+    return tuple(names)

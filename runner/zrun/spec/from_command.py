@@ -22,29 +22,35 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
     """Return a job file for `folder`, with the launcher's options as fields. Raises UsageError or SpecError."""
     if REFERENCE.search(command) and "'" not in command:
         return starter_yaml(name, command)  # its variables are meant to be expanded at launch
+
     try:
         words = split(command, Variables(env.snapshot()))
         options_first = words[0].startswith("-") and words[0] != "-m"
-        result = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
-        result.for_other_nodes = True
-        result.once_per_node = is_tool(replace(result, run=list(result.run), settings={}, notices=[]))
-        translate(result)
+        translation = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
+        translation.for_other_nodes = True
+        # `is_tool` translates in place, so it gets a copy.
+        translation.once_per_node = is_tool(replace(translation, run=list(translation.run), settings={}, notices=[]))
+        translate(translation)
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None
-    shown = JOB.show(load_command(replace(result, workdir=Path.cwd()), name))
+
+    # Loading checks the job and normalizes its values. Only the fields that the command has set are written.
+    all_fields = JOB.show(load_command(replace(translation, workdir=Path.cwd()), name))
     fields: dict[str, Any] = {}
-    for path in result.settings:
+    for path in translation.settings:
         *parents, last = path.split(".")
-        source = shown
+        source = all_fields
         target = fields
         for parent in parents:
             source = source[parent]
             target = target.setdefault(parent, {})
         target[last] = source[last]
+
     if "workdir" in fields:
-        fields["workdir"] = os.path.relpath(result.workdir, folder)
-    elif Path(result.run[0]).is_file() and not (folder / result.run[0]).is_file():
+        fields["workdir"] = os.path.relpath(translation.workdir, folder)
+    elif Path(translation.run[0]).is_file() and not (folder / translation.run[0]).is_file():
         fields["workdir"] = os.path.relpath(Path.cwd(), folder)
-    for notice in result.notices:
+
+    for notice in translation.notices:
         notify(notice)
-    return starter_yaml(name, shown["run"], fields)
+    return starter_yaml(name, all_fields["run"], fields)

@@ -60,25 +60,30 @@ def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], p
     if reason := _absent(workdir.is_dir, "no folder"):
         problems.add(find(root, "workdir"), f"workdir: {reason} {spec.workdir}")
         return
+
     installed = "/" not in spec.run[0] and shutil.which(spec.run[0], path={**caller, **spec.env}.get("PATH"))
     needs_file = spec.run[0] != "-m" and not (installed and spec.launcher == "exec")
     if needs_file and (reason := _absent((workdir / spec.run[0]).is_file, "no file")):
         hint = f"to run {installed} once per rank, set launcher: exec" if installed else _script_hint(spec)
         problems.add(find(root, "run"), f"run: {reason} {workdir / spec.run[0]}", suggestion=hint)
     _check_python(spec, find(root, "python"), caller, problems)
+
     for name, place in (("dir", spec.checkpoint.dir), ("resume", spec.checkpoint.resume)):
         if part := _find_unexpanded(place):
             message = f"checkpoint.{name}: {quoted(part)} is not expanded, because it is unset or in single quotes"
             hint = "set the variable, or write the full path"
             problems.add(find(root, "checkpoint", name), message, suggestion=hint)
+
     for name in spec.secrets:
         if name not in caller:
             message = f"secret {quoted(name)} is not set in your environment"
             problems.add(find(root, "secrets"), message, suggestion=f"export {name}=...")
-    for one in spec.notify:
-        if not caller.get(one.url_secret, "").startswith(("http://", "https://")):  # its value is never shown
-            message = f"{quoted(one.url_secret)} is not set to an http(s) URL in your environment"
-            problems.add(find(root, "notify"), f"notify: {message}", suggestion=f"export {one.url_secret}=https://...")
+    for webhook in spec.notify:
+        if not caller.get(webhook.url_secret, "").startswith(("http://", "https://")):  # its value is never shown
+            message = f"{quoted(webhook.url_secret)} is not set to an http(s) URL in your environment"
+            problems.add(
+                find(root, "notify"), f"notify: {message}", suggestion=f"export {webhook.url_secret}=https://..."
+            )
 
 
 def with_active_python(spec: JobSpec, caller: Mapping[str, str]) -> JobSpec:
@@ -88,12 +93,14 @@ def with_active_python(spec: JobSpec, caller: Mapping[str, str]) -> JobSpec:
     """
     if spec.python is not None or not is_installed_apart():
         return spec
+
     variables = {**caller, **spec.env}
     python = active_python(variables.get("PATH"), spec.workdir)
     answer = _probe_python(python, spec.workdir, variables)
     problem = f"failed to run: {answer}" if isinstance(answer, str) else _describe_problem(*answer)
     if not problem:
         return replace(spec, active_python=python)
+
     if spec.once_per_node and spec.launcher == "exec":
         return replace(spec, active_python=sys.executable)  # it only holds a program, which finds its own Python
     if spec.setup:
@@ -112,17 +119,17 @@ def _find_unexpanded(place: str) -> str:
     return ""
 
 
-def _absent(there: Callable[[], bool], otherwise: str) -> str:
+def _absent(exists: Callable[[], bool], otherwise: str) -> str:
     """Return why a path is missing or inaccessible, or an empty string if it exists."""
     try:
-        return "" if there() else otherwise
+        return "" if exists() else otherwise
     except OSError as error:
         return f"{otherwise} ({error.strerror}):"
 
 
 def _script_hint(spec: JobSpec) -> str:
     try:
-        scripts = sorted(one.name for one in Path(spec.workdir).iterdir() if one.suffix == ".py")
+        scripts = sorted(path.name for path in Path(spec.workdir).iterdir() if path.suffix == ".py")
     except OSError:
         scripts = []
     return suggest_closest(spec.run[0], scripts) or (f"one of {', '.join(scripts[:5])}" if scripts else "")
@@ -139,6 +146,7 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
             span, f"python: no program {quoted(python)} in your PATH", suggestion="create the environment first"
         )
         return
+
     if _is_this_python(python) and not any(name.startswith("PYTHON") for name in spec.env) and _has_supported_torch():
         return  # starting a probe would only delay the launch
     answer = _probe_python(python, spec.workdir, {**caller, **spec.env})
@@ -146,6 +154,7 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
         if spec.python is not None:  # our own interpreter evidently runs
             problems.add(span, f"python: {python} failed to run: {answer}", expected="a working Python interpreter")
         return
+
     version, torch = answer
     if spec.setup or (torch == "none" and spec.python is None):
         torch = "unknown"  # the setup commands may install or upgrade it, and zrun's own may not be the ranks'
@@ -162,10 +171,10 @@ def _is_this_python(python: str) -> bool:
 def _has_supported_torch() -> bool:
     """Whether this process could import a torch that ranks can use. It reads the version as the probe does."""
     try:
-        found = importlib.util.find_spec("torch")
-        if found is None or found.origin is None:
+        torch_spec = importlib.util.find_spec("torch")
+        if torch_spec is None or torch_spec.origin is None:
             return False
-        version = runpy.run_path(str(Path(found.origin).with_name("version.py")))["__version__"]
+        version = runpy.run_path(str(Path(torch_spec.origin).with_name("version.py")))["__version__"]
     except Exception:  # the probe decides then
         return False
     return not support.older(version, support.MIN_TORCH)
@@ -192,16 +201,18 @@ def _probe_python(python: str, workdir: str, caller: Mapping[str, str]) -> tuple
         )
     except (OSError, ValueError) as error:
         return str(getattr(error, "strerror", None) or error)
+
     deadline = time.monotonic() + _PYTHON_WITHIN_S
     try:
-        words = _read_output(child, deadline).decode("utf-8", "replace").split("\n")
+        output_lines = _read_output(child, deadline).decode("utf-8", "replace").split("\n")
         code = child.wait(max(0.0, deadline - time.monotonic()))
     except subprocess.TimeoutExpired:
         return f"timed out after {_PYTHON_WITHIN_S:.0f} s"
     finally:
         with child:  # closes the pipe, and waits
             kill_group(child.pid)
-    lines = [line.strip() for line in words if line.strip()]
+
+    lines = [line.strip() for line in output_lines if line.strip()]
     if code == 0 and lines and (answer := _ANSWER.fullmatch(lines[-1])):
         return answer[1], answer[2]
     how = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
@@ -219,8 +230,8 @@ def _read_output(child: subprocess.Popen[bytes], deadline: float) -> bytes:
         selector.register(child.stdout, selectors.EVENT_READ)
         while len(output) < _MAX_OUTPUT and (left := deadline - time.monotonic()) > 0:
             if selector.select(left):
-                more = os.read(child.stdout.fileno(), _MAX_OUTPUT)
-                if not more:
+                chunk = os.read(child.stdout.fileno(), _MAX_OUTPUT)
+                if not chunk:
                     break
-                output += more
+                output += chunk
     return output

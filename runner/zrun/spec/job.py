@@ -310,7 +310,7 @@ class JobSpec(_Data, frozen=True):
     @property
     def secret_names(self) -> list[str]:
         """Names of the secrets sent at submission: the workers' secrets, and webhook URLs, which workers never see."""
-        return list(dict.fromkeys([*self.secrets, *(one.url_secret for one in self.notify)]))
+        return list(dict.fromkeys([*self.secrets, *(webhook.url_secret for webhook in self.notify)]))
 
     @property
     def worker_arguments(self) -> list[str]:
@@ -372,15 +372,16 @@ def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
 
 
 def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
-    built: dict[str, Any] = msgspec.to_builtins(spec)
+    """Serialize a spec. Some fields are left out at their defaults, so that older releases can read it."""
+    fields: dict[str, Any] = msgspec.to_builtins(spec)
     if spec.active_python is None:
-        del built["active_python"]  # older releases refuse a field that they do not know
+        del fields["active_python"]  # older releases refuse a field that they do not know
     if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
-        del built["restart"]["outage_wait_s"]
+        del fields["restart"]["outage_wait_s"]
     if spec.torchrun is not None and not spec.is_task:
-        del built["torchrun"]["is_task"]
+        del fields["torchrun"]["is_task"]
     if spec.slurm.time_s is None:
-        del built["slurm"]["time_s"]
+        del fields["slurm"]["time_s"]
     if not spec.slurm.options:
-        del built["slurm"]["options"]
-    return built
+        del fields["slurm"]["options"]
+    return fields

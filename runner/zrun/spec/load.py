@@ -72,25 +72,27 @@ def load_job(
     source = read_source(path) if text is None else Source(shorten(str(path)), text)
     problems = Problems(paths())
     root = _root(source, problems)
-    given = variables(env, caller, problems)
+    env_options = variables(env, caller, problems)
     folder = path.absolute().parent
     if root is None:
         raise _to_error(path, problems, Redactor())
+
     root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
     secrets = list_secrets(root)
-    given = {name: value for name, value in (env_file or {}).items() if name not in secrets} | given
+    env_options = {name: value for name, value in (env_file or {}).items() if name not in secrets} | env_options
     redactor = Redactor(caller.get(name, "") for name in secrets)
 
     def notify_safely(text: str) -> None:
         notify(redactor.shortened(text))
 
-    root, job_environment = expand_variables(root, caller, given, notify_safely, problems)
+    root, job_environment = expand_variables(root, caller, env_options, notify_safely, problems)
     root = translate_run(root, folder, job_environment, notify_safely, problems)
     if (spec := _spec(root, folder, problems)) is not None:
-        spec = replace(spec, env=spec.env | given, run=[*spec.run, *args], allow_changed=list(allow_changed))
+        spec = replace(spec, env=spec.env | env_options, run=[*spec.run, *args], allow_changed=list(allow_changed))
         _check(spec, root, caller if on_this_machine else None, problems)
     if problems.count or spec is None:
         raise _to_error(path, problems, redactor)
+
     spec = hide_secrets(spec, caller)
     for warning in describe_exposed(spec, caller):
         notify(warning)
@@ -105,12 +107,14 @@ def load_command(
     problems = Problems(paths())
     command.set("name", name)
     command.set("run", command.run)
+
     root = apply_overrides(apply_translation(MappingNode(span), command, span), overrides, JOB, problems)
     if (spec := _spec(root, command.workdir, problems)) is not None:
         _check(spec, root, command.environment if on_this_machine else None, problems)
     redactor = Redactor(command.environment.get(secret, "") for secret in list_secrets(root))
     if problems.count or spec is None:
         raise _to_error("command line", problems, redactor)
+
     spec = hide_secrets(spec, command.environment)
     command.notices = [*map(redactor.shortened, command.notices), *describe_exposed(spec, command.environment)]
     return spec
@@ -136,6 +140,7 @@ def read_source(path: Path) -> Source:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         raise SpecError(f"{name}: cannot be read: {reason}") from error
+
     if path.suffix == ".py":
         hint = f"create one with `zrun init --run {path.name}`"
         raise SpecError(f"{name}: expected a job file, got a script", hint)
@@ -143,6 +148,7 @@ def read_source(path: Path) -> Source:
         head = Source(name, data[:MAX_BYTES].decode("utf-8", "replace"))
         problem = Problem(Span(head, len(head.text), len(head.text)), "the file is larger than 1 MiB", "a job file")
         raise SpecError(f"{name}: too large", "", (problem.render(),))
+
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
     try:
         return Source(name, data.decode(encoding).removeprefix("\ufeff"))
@@ -168,10 +174,12 @@ def _root(source: Source, problems: Problems) -> MappingNode | None:
 
 
 def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None:
+    """Parse the tree into a spec with absolute paths, or return None after adding problems."""
     values = JOB.collect(root, "", problems)
     if values is BAD:
         return None
     spec = JobSpec(**values)
+
     workdir = folder / spec.workdir
     python = spec.python
     if python is not None and "/" in python:
@@ -180,12 +188,15 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     if resume not in {"auto", "never"}:
         resume = str(parse_location(resume, folder))
     checkpoint = replace(spec.checkpoint, resume=resume)
+
+    # A job that configures its restarts has asked for them, so its default policy is on-failure.
     restart = spec.restart
-    written = root.get("restart")
-    if isinstance(written, MappingNode) and written.get("policy") is None:
-        values = filter(None, map(written.get, _ASKS_FOR_RESTARTS))
-        asked = any(not (isinstance(value, Scalar) and value.empty) for value in values)
-        restart = replace(restart, policy="on-failure") if asked else restart
+    restart_node = root.get("restart")
+    if isinstance(restart_node, MappingNode) and restart_node.get("policy") is None:
+        values = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
+        asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in values)
+        restart = replace(restart, policy="on-failure") if asks_for_restarts else restart
+
     normal = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
     return apply_observe(replace(spec, workdir=normal, python=python, checkpoint=checkpoint, restart=restart))
 

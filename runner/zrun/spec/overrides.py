@@ -21,6 +21,7 @@ def apply_overrides(root: MappingNode, overrides: Sequence[str], table: Block, p
         if not equals or not keys or not all(keys) or len(keys) > 16:
             problems.add(span, "invalid override", expected="a.b=c, for example --set restart.max_restarts=3")
             continue
+
         try:
             root = normalize(with_value(root, keys, parse(source), span), table)
         except BadYaml as bad:
@@ -39,8 +40,9 @@ def _keys(path: str, table: Block) -> list[str]:
         name, _, rest = rest.partition(".")
         name = find_word(name, kind.by_name) or name
         keys.append(name)
-        one = kind.by_name.get(name)
-        kind = one.kind if one else None
+        field = kind.by_name.get(name)
+        kind = field.kind if field else None
+
     if not rest:
         return keys
     return [*keys, rest] if isinstance(kind, MapOf) else [*keys, *rest.split(".")]
@@ -52,6 +54,7 @@ def with_value(node: Node, keys: Sequence[str], value: Node, span: Span) -> Mapp
         node = MappingNode(span)
     if not isinstance(node, MappingNode):
         raise Wrong(f"cannot set {quoted(keys[0])} inside {describe_node(node)}", "set the whole value instead")
+
     name = Scalar(span, keys[0])
     if len(keys) > 1:
         value = with_value(node.get(keys[0]) or MappingNode(span), keys[1:], value, span)
@@ -61,16 +64,16 @@ def with_value(node: Node, keys: Sequence[str], value: Node, span: Span) -> Mapp
 
 def variables(options: Sequence[str], caller: Mapping[str, str], problems: Problems) -> dict[str, str]:
     """Resolve `-e K` (the caller's value) and `-e K=V`, preserving values byte for byte."""
-    chosen: dict[str, str] = {}
+    values: dict[str, str] = {}
     for text in options:
         name, equals, value = text.partition("=")
         span = Span(Source(f"-e {name}", text, is_file=False), 0, len(text))
         try:
             check_env_name(name)
-            chosen[name] = value if equals else _copy_variable(name, caller)
+            values[name] = value if equals else _copy_variable(name, caller)
         except Wrong as wrong:
             problems.add(span, wrong.message, suggestion=wrong.suggestion)
-    return chosen
+    return values
 
 
 def _copy_variable(name: str, caller: Mapping[str, str]) -> str:

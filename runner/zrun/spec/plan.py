@@ -23,10 +23,10 @@ _TEXT_FORM: Final = {"type": ["string", "number"]}
 
 def count(text: str) -> int:
     """Parse a count: `27B` is 27000000000."""
-    found = re.fullmatch(_AMOUNT + r"([KMBGT]?)", text.upper())
-    if not found:
+    match = re.fullmatch(_AMOUNT + r"([KMBGT]?)", text.upper())
+    if not match:
         raise Wrong(f"{quoted(text)} is not a count", "for example 27B, 350M or 124439808")
-    value = round(Decimal(found[1]) * _THOUSANDS[found[2]])
+    value = round(Decimal(match[1]) * _THOUSANDS[match[2]])
     if not 0 < value <= units.LARGEST:
         raise Wrong(f"{quoted(text)} is out of range", "for example 27B")
     return value
@@ -44,6 +44,7 @@ def rate(text: str) -> float:
     if bits := re.fullmatch(_AMOUNT + r"([kMGT])(?:b|bit)/s|" + _AMOUNT + r"([kMGT])bps", text):
         amount, scale = (bits[1], bits[2]) if bits[1] else (bits[3], bits[4])
         return _positive(text, float(amount) * _SCALES[scale] / 8)
+
     size, slash, per = text.partition("/")
     if not slash or per != "s":
         raise Wrong(f"{quoted(text)} is not a rate", f"{size}/s" if re.search("B$", size) else "450GB/s, or 400Gb/s")
@@ -57,10 +58,10 @@ def _show_rate(value: float) -> str:
 
 
 def _flops(text: str) -> float:
-    found = re.fullmatch(_AMOUNT + r"([kMGTP]?)(?i:FLOPS?|FLOP/s)?", text)
-    if not found or not found[2]:
+    match = re.fullmatch(_AMOUNT + r"([kMGTP]?)(?i:FLOPS?|FLOP/s)?", text)
+    if not match or not match[2]:
         raise Wrong(f"{quoted(text)} is not a speed", "989T or 989TFLOPS: dense operations per second on one rank")
-    return _positive(text, float(found[1]) * _SCALES[found[2]])
+    return _positive(text, float(match[1]) * _SCALES[match[2]])
 
 
 def _show_flops(value: float) -> str:
@@ -68,8 +69,8 @@ def _show_flops(value: float) -> str:
 
 
 def _fraction(text: str) -> float:
-    found = re.fullmatch(_AMOUNT + "(%?)", text)
-    value = float(found[1]) / (100 if found[2] else 1) if found else -1.0
+    match = re.fullmatch(_AMOUNT + "(%?)", text)
+    value = float(match[1]) / (100 if match[2] else 1) if match else -1.0
     if not 0 <= value <= 1:
         raise Wrong(f"{quoted(text)} is not a fraction between 0 and 1", "40% or 0.4")
     return value

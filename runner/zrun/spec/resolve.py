@@ -26,17 +26,19 @@ def expand_variables(
 ) -> tuple[MappingNode, dict[str, str]]:
     """Return the expanded tree and the job's whole environment. `given` holds the `-e` values, which win."""
     variables = Variables({**caller, **given}, list_secrets(root))
+    # `env` comes first, in its order, because the other fields may refer to its variables.
     if isinstance(block := root.get("env"), MappingNode):
-        own = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
-        constants = {name: text for name, text in own.items() if "$" not in text and "~" not in text}
+        job_variables = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
+        constants = {name: text for name, text in job_variables.items() if "$" not in text and "~" not in text}
         variables.values |= {**constants, **given}  # these may be used above their definition
+
         pairs = []
         for key, value in block.pairs:
             expanded = _expand(value, None, variables, f"env.{key.text}", problems)
             if (
                 isinstance(value, Scalar)
                 and _text(expanded) != value.text
-                and _uses_shell(value.text, own.keys() - {key.text} | given.keys())
+                and _uses_shell(value.text, job_variables.keys() - {key.text} | given.keys())
             ):
                 if value.quoted:
                     notify(f"env.{key.text} is quoted, so it is passed as written; remove the quotes to expand it")
@@ -46,22 +48,26 @@ def expand_variables(
             variables.values[key.text] = given.get(key.text, _text(expanded))
             pairs.append((key, expanded))
         root = _replace_value(root, block, MappingNode(block.span, pairs), "env")
+
     expanded = _expand(root, JOB, variables, "", problems)
     assert isinstance(expanded, MappingNode)
     return expanded, variables.values
 
 
 def list_secrets(root: MappingNode) -> list[str]:
-    webhooks = (_find(one, ["url_secret"]) for one in _list(root.get("notify")))
-    return [_text(one) for one in (*_list(root.get("secrets")), *webhooks)]
+    webhooks = (_find(node, ["url_secret"]) for node in _list(root.get("notify")))
+    return [_text(node) for node in (*_list(root.get("secrets")), *webhooks)]
 
 
-def _uses_shell(text: str, own: set[str]) -> bool:
+def _uses_shell(text: str, job_names: set[str]) -> bool:
     """Return whether `text` refers to the caller's environment. Existing job files rely on quotes to prevent that."""
-    return text.startswith("~") or any((one["plain"] or one["braced"]) not in own for one in REFERENCE.finditer(text))
+    return text.startswith("~") or any(
+        (reference["plain"] or reference["braced"]) not in job_names for reference in REFERENCE.finditer(text)
+    )
 
 
 def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, problems: Problems) -> Node:
+    """Expand the variables in a field, or in each field of a block. `kind` is None for a value of `env`."""
     if isinstance(node, MappingNode) and isinstance(kind, Block):
         pairs = []
         for key, value in node.pairs:
@@ -69,6 +75,7 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
             inner = f"{path}.{key.text}".lstrip(".")
             pairs.append((key, _expand(value, field.kind, variables, inner, problems) if field else value))
         return MappingNode(node.span, pairs)
+
     if not isinstance(node, Scalar) or node.empty:
         return node
     try:
@@ -90,10 +97,11 @@ def translate_run(
     run = root.get("run")
     if not isinstance(run, SequenceNode) or not run.items:
         return root
+
     workdir = folder / _text(root.get("workdir"))
     python = _text(root.get("python"))
     try:
-        result = Translation(
+        translation = Translation(
             read_words(run),
             workdir,
             environment,
@@ -101,16 +109,22 @@ def translate_run(
             execute=_text(root.get("launcher")).lower() == "exec",
             once_per_node=_is_true(root, "once_per_node"),
         )
-        translate(result)
+        translate(translation)
+
         written = run.span.source.text[run.span.start : run.span.end].split()
-        for word in [word for word in result.run if "*" in word and word in written and not written[0].startswith("[")]:
+        for word in [
+            word for word in translation.run if "*" in word and word in written and not written[0].startswith("[")
+        ]:
             notify(
                 f"{quoted(word)} reaches the script as it is, because no shell expands it; quote it if you mean that"
             )
-        for notice in result.notices:
+        for notice in translation.notices:
             notify(notice)
-        root = _merge_place(root, result, workdir, run.span)
-        return apply_translation(_replace_value(root, run, _to_node(result.run, run.span), "run"), result, run.span)
+
+        root = _merge_place(root, translation, workdir, run.span)
+        return apply_translation(
+            _replace_value(root, run, _to_node(translation.run, run.span), "run"), translation, run.span
+        )
     except Wrong as wrong:
         problems.add(run.span, f"run: {wrong.message}", expected=EXAMPLE, suggestion=wrong.suggestion)
         return _replace_value(root, run, Scalar(run.span, "invalid"), "run")
@@ -121,34 +135,41 @@ def _is_true(root: MappingNode, name: str) -> bool:
     return node is not None and _parse(node, [name]) is True
 
 
-def _merge_place(root: MappingNode, result: Translation, workdir: Path, span: Span) -> MappingNode:
+def _merge_place(root: MappingNode, translation: Translation, workdir: Path, span: Span) -> MappingNode:
     """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning."""
-    moved = result.settings.pop("workdir", None)
-    wrapper = result.settings.pop("setup", None)
-    written = root.get("setup")
-    own = Commands().read(written, "setup", Problems()) if written and (_text(written) or _list(written)) else None
-    if own is BAD:
+    new_workdir = translation.settings.pop("workdir", None)
+    wrapper = translation.settings.pop("setup", None)
+    setup_node = root.get("setup")
+    own_setup = (
+        Commands().read(setup_node, "setup", Problems())
+        if setup_node and (_text(setup_node) or _list(setup_node))
+        else None
+    )
+    if own_setup is BAD:
         return root  # reported with the other fields
-    commands = [f"{{ {own}\n}}"] if own else []
+
+    # The job's own setup runs in its own workdir, and the wrapper in the command's.
+    commands = [f"{{ {own_setup}\n}}"] if own_setup else []
     values = {}
-    if moved is not None:
-        values["workdir"] = str(result.workdir)
-        commands = [f"cd {shlex.quote(str(workdir))}", *commands] if own else []
+    if new_workdir is not None:
+        values["workdir"] = str(translation.workdir)
+        commands = [f"cd {shlex.quote(str(workdir))}", *commands] if own_setup else []
         if "/" in (python := _text(root.get("python"))):
             values["python"] = str(workdir / python)
     if wrapper is not None:
-        commands += [f"cd {shlex.quote(str(result.workdir))}"] if own else []
+        commands += [f"cd {shlex.quote(str(translation.workdir))}"] if own_setup else []
         commands.append(str(wrapper.value))
-    if commands and (moved or wrapper):
+
+    if commands and (new_workdir or wrapper):
         values["setup"] = " && ".join(commands)
     for name, value in values.items():
         root = with_value(root, [name], _to_node(value, span), span)
     return root
 
 
-def apply_translation(root: MappingNode, result: Translation, span: Span) -> MappingNode:
+def apply_translation(root: MappingNode, translation: Translation, span: Span) -> MappingNode:
     """Add a translation's settings. Raises Wrong if the job file contradicts one; `--set` overrides them."""
-    for path, setting in result.settings.items():
+    for path, setting in translation.settings.items():
         keys = path.split(".", 1 if path.startswith("env.") else -1)
         existing = _find(root, keys)
         node = _to_node(setting.value, span)
@@ -168,7 +189,9 @@ def _parse(node: Node, keys: list[str]) -> object:
 
 
 def _replace_value(root: MappingNode, old: Node, new: Node, name: str) -> MappingNode:
-    return MappingNode(root.span, [(key, new if one is old and key.text == name else one) for key, one in root.pairs])
+    return MappingNode(
+        root.span, [(key, new if node is old and key.text == name else node) for key, node in root.pairs]
+    )
 
 
 def _to_node(value: str | list[str], span: Span) -> Node:

@@ -20,9 +20,11 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
     """Return the job with references in its arguments, variables and setup commands. `variables` has the values."""
     if not (secrets := select_secrets(spec, variables)):
         return spec
+
     form = spec.torchrun
     if form is not None and Redactor(secrets.values()).finds(form.options.get(TYPED, "")):
         form = replace(form, options={name: value for name, value in form.options.items() if name != TYPED})
+
     program = _count_program_words(spec.run)
     return replace(
         spec,
@@ -40,9 +42,9 @@ def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[st
     fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults.get(field)}
     for name in spec.secret_names:
         redactor = Redactor([variables.get(name, "")])
-        if found := [field for field, value in fields.items() if redactor.finds(json.dumps(value))]:
+        if exposed_fields := [field for field, value in fields.items() if redactor.finds(json.dumps(value))]:
             yield (
-                f"warning: the value of the secret {name} will be stored with the run, in {', '.join(found)}; "
+                f"warning: the value of the secret {name} will be stored with the run, in {', '.join(exposed_fields)}; "
                 "have the script read it from the environment"
             )
 

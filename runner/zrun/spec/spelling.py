@@ -26,6 +26,7 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
             dotted.append((replace(key, text=field.name), inner))
         elif not (isinstance(value, Scalar) and value.empty and value.text and block.default(field) is None):
             pairs.append((replace(key, text=field.name), _normalize_value(value, field.kind)))  # null means unset
+
     for key, inner in dotted:
         pairs = _merge(pairs, key, inner)
     return MappingNode(node.span, pairs)
@@ -53,7 +54,7 @@ def _normalize_value(node: Node, kind: Kind) -> Node:
             main = next((name for name in _MAIN_FIELDS if name in block.by_name), None)
             return MappingNode(node.span, [(Scalar(node.span, main), node)]) if main else node
         case ListOf(item=item), _:
-            return SequenceNode(node.span, [_normalize_value(one, item) for one in _items(node)])
+            return SequenceNode(node.span, [_normalize_value(entry, item) for entry in _items(node)])
         case MapOf(), SequenceNode(items=items):
             return _assignments(node, items)
     return node

@@ -43,15 +43,15 @@ def _styled(text: str) -> Any:
 
 def starter_yaml(name: str, script: str | list[str], fields: Mapping[str, Any] | None = None) -> str:
     """Return the file for `zrun init`: the given fields, and common optional ones as comments."""
-    given = {"name": name, "run": script, **(fields or {})}
-    given["checkpoint"] = {"every": "auto", **given.get("checkpoint", {})}
+    values = {"name": name, "run": script, **(fields or {})}
+    values["checkpoint"] = {"every": "auto", **values.get("checkpoint", {})}
     examples = {
         "nproc_per_node": "auto        # N | auto | gpu | cpu",
         "env": "{LR: 3e-4}",
         "max_duration": "7d",
     }
-    comments = "".join(f"# {field}: {value}\n" for field, value in examples.items() if field not in given)
+    comments = "".join(f"# {field}: {value}\n" for field, value in examples.items() if field not in values)
     return f"""\
 # yaml-language-server: $schema=./job.schema.json
 # `zrun check` checks this file; `zrun schema > job.schema.json` gives your editor every field with its default.
-{dump_yaml(given)}{comments}"""
+{dump_yaml(values)}{comments}"""

@@ -1,4 +1,8 @@
-"""Reduces an incident to what its advice and its description depend on: the cause, the phase and the signs."""
+"""Reduces an incident to what its advice and its description depend on: the cause, the phase and the signs.
+
+The right advice depends on more than the error: running out of memory has one remedy in a save, and another after a
+leak. `gather` collects these facts as `Evidence`, and table.py looks up the advice that matches them.
+"""
 
 import re
 from dataclasses import dataclass, field
@@ -24,6 +28,8 @@ from zrun.decisions.root_cause.verdict import Verdict
 
 
 class Cause(Enum):
+    """What has gone wrong. The first members name a resource that has run out or failed."""
+
     GPU_MEMORY = auto()
     HOST_MEMORY = auto()
     SHARED_MEMORY = auto()
@@ -53,7 +59,7 @@ class When(Enum):
 
 
 class Sign(Enum):
-    """Something that was measured. The others are the members of Filler."""
+    """A measured detail that narrows the advice. The details of a full GPU are the members of `Filler` instead."""
 
     REPEATS = auto()
     """Another attempt has ended in the same way, or the error is one that only a bug raises."""
@@ -134,25 +140,28 @@ _MILLISECONDS: Final = re.compile(r"Timeout\(ms\)=(\d+)|\b(\d+) ?ms\b")
 _ALLOCATOR_OPTION: Final = re.compile(r"PYTORCH_\w*ALLOC_CONF=expandable_segments:True")
 _WARM_UP_STEPS: Final = 3
 _LARGE_WORKERS_SHARE: Final = 0.25
-"""Of the rank's own peak."""
+"""The loader's workers count as large if they hold more than this share of the rank's own peak memory."""
 
 
 def gather(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = False) -> Evidence:
-    """With `recurs`, another attempt has ended in the same way."""
+    """Collect the evidence of an incident. With `recurs`, another attempt has ended in the same way."""
     failure = verdict.failure
     evidence = Evidence(_find_cause(incident, verdict), _find_phase(job, incident, failure))
+
     stall = incident.suspected if verdict.fault is FaultClass.HANG else None
     where = (failure.where if failure else None) or (stall.where if stall else None)
     # Above a library's function, the user's line is only a call of fit(), or an installed program's stub.
     evidence.words["at"] = f" at {where}" if where and not find_library_call(incident) else ""
     if evidence.cause is Cause.ERROR and not _has_raised_there(failure):
         evidence.words["at"] = ""
+
     if evidence.cause is Cause.OUT_OF_STEP:
         _add_paths(evidence, verdict)
     if recurs or (failure is not None and short_type(failure) in _BUGS):
         evidence.signs.add(Sign.REPEATS)
     if evidence.cause in {Cause.HANG, Cause.SCRIPT_TIMEOUT}:
         _add_wait(evidence, incident, failure)
+
     if failure is None:
         return evidence
     if failure.growth is not None:
@@ -167,8 +176,9 @@ def find_library_call(incident: Incident) -> str | None:
     """Return the function of a framework or another library in which the culprit was, below the user's line."""
     failure = incident.verdict.failure if incident.verdict is not None else None
     stall = incident.suspected
-    if failure is not None and (found := find_call(failure)):
-        return found
+    if failure is not None and (call := find_call(failure)):
+        return call
+
     is_first_suspect = stall is not None and stall.ranks and (failure is None or failure.rank == stall.ranks[0])
     return stall.calls.get(stall.ranks[0]) if stall is not None and is_first_suspect and stall.where else None
 
@@ -234,10 +244,14 @@ def _find_timeout(incident: Incident) -> Failure | None:
     stall = incident.suspected
     if stall is None or not stall.timed_out:
         return None
-    return next((one for one in incident.failures if 0 < one.measurements.get("timeout_s", 0) <= stall.timeout_s), None)
+    return next(
+        (failure for failure in incident.failures if 0 < failure.measurements.get("timeout_s", 0) <= stall.timeout_s),
+        None,
+    )
 
 
 def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -> None:
+    """Add the signs of a hang that a timeout has ended, and the setting that would allow a longer wait."""
     stall = incident.suspected
     waiter = _find_timeout(incident)
     repeats = Sign.REPEATS in evidence.signs
@@ -248,6 +262,7 @@ def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -
         evidence.words["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
     else:
         return
+
     if stall is not None:
         is_working = stall.busy and not stall.on_purpose
     else:
@@ -259,15 +274,17 @@ def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -
 
 
 def _describe_timeout(waiter: Failure) -> dict[str, str]:
-    of_group = waiter.measurements.get("timeout_s", 0.0)
+    """Return the words for the timeout that has ended this rank's wait: its length, and where the script sets it."""
+    group_timeout_s = waiter.measurements.get("timeout_s", 0.0)
     stated = _MILLISECONDS.search(text_of(waiter)) if has_timed_out(waiter) else None
-    seconds = int(stated[1] or stated[2]) / 1000 if stated else of_group
+    seconds = int(stated[1] or stated[2]) / 1000 if stated else group_timeout_s
+
     libraries = waiter.measurements.get("timeout_libraries", [])
     settings = [setting for library, setting in _TIMEOUT_SETTINGS.items() if library in libraries]
     setting = settings[0] if settings else "the timeout of init_process_group or new_group"
-    if not of_group:
+    if not group_timeout_s:
         setting = "the timeout of init_process_group, or of the call that waited"
-    elif abs(seconds - of_group) >= 1:
+    elif abs(seconds - group_timeout_s) >= 1:
         setting = "the timeout of the call or the group that waited"
     return {"timeout": f" of {format_seconds(seconds)}" if seconds else "", "setting": setting}
 
@@ -282,6 +299,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     figures = parse_figures(failure.message or "")
     if figures is None:
         return
+
     steps = find_gpu_steps(job, failure)
     fillers = find_fillers(figures, steps)
     option = _ALLOCATOR_OPTION.search(failure.message or "")
@@ -289,6 +307,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
         fillers.discard(Filler.FRAGMENTATION)
     if job.quarantined and Sign.REPEATS in evidence.signs:  # the next batch has not fitted either
         fillers.discard(Filler.LARGER_STEP)
+
     evidence.signs |= fillers
     evidence.words |= {
         "suspects": advise_on(Resource.GPU_MEMORY),
@@ -301,10 +320,19 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
 
 
 def find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
-    """A retry that resumes just before the failing step has measured none, but the attempt before it has."""
-    earlier = [one.verdict.failure for one in job.incidents if one.attempt > job.launched_after and one.verdict]
-    alike = [one for one in earlier if one is not None and (one.code, one.step) == (failure.code, failure.step)]
-    return next(filter(None, (one.measurements.get("gpu_steps") for one in (failure, *reversed(alike)))), None)
+    """Return the GPU memory that the steps before this failure used, if any attempt has measured it.
+
+    A retry that resumes just before the failing step has measured none, but the attempt before it has.
+    """
+    earlier = [
+        incident.verdict.failure
+        for incident in job.incidents
+        if incident.attempt > job.launched_after and incident.verdict
+    ]
+    alike = [
+        other for other in earlier if other is not None and (other.code, other.step) == (failure.code, failure.step)
+    ]
+    return next(filter(None, (other.measurements.get("gpu_steps") for other in (failure, *reversed(alike)))), None)
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
@@ -312,6 +340,7 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
     trace = failure.traceback or ""
     workers_bytes = failure.measurements.get("workers_bytes", 0)
     is_training_data = failure.failed_read is not None and failure.failed_read["is_training"]
+
     signs = {
         Sign.GOT_FURTHER: repeats and _has_got_further(job, incident, failure, evidence.when),
         Sign.STEPS_HAVE_FITTED: (failure.step or 0) > _WARM_UP_STEPS,
@@ -327,10 +356,11 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
 
 
 def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:
-    reached = max((one.reached for one in job.attempts if one.number < incident.attempt), default=0)
+    """Return whether an earlier attempt has passed the point of this failure."""
+    reached = max((attempt.reached for attempt in job.attempts if attempt.number < incident.attempt), default=0)
     if when is When.START:
         # An error after the training comes before the first step too, if the resumed attempt has no step left.
-        trained = {one.number for one in job.attempts if one.has_trained}
-        signatures = {one.verdict.same_as for one in job.incidents if one.verdict and one.attempt in trained}
+        trained = {attempt.number for attempt in job.attempts if attempt.has_trained}
+        signatures = {other.verdict.same_as for other in job.incidents if other.verdict and other.attempt in trained}
         return reached > 0 and failure_signature(failure) not in signatures
     return failure.step is not None and reached > failure.step

@@ -13,7 +13,10 @@ from zrun.decisions.job.state import Incident, Job
 
 
 class Row(NamedTuple):
-    """A phase or a sign of None matches any. The text's fields are keys of `Evidence.words`."""
+    """One piece of advice, with the phase and the sign that it needs.
+
+    A phase or a sign of None matches any. The text's fields are keys of `Evidence.words`.
+    """
 
     when: When | None
     sign: Sign | Filler | None

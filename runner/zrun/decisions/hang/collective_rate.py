@@ -23,6 +23,12 @@ _REPORT_INTERVAL_S: Final = 0.9
 
 @dataclass(slots=True)
 class CollectiveRate:
+    """Learns how long one rank may go without a new collective.
+
+    A *beat* is a report that shows new collectives. The longest time between two beats stands in for the step time. The
+    time at which the rank last showed work is kept too, because only idle time counts against the limit.
+    """
+
     _sequence: int = 0
     _beats: int = 0
     _beat_at: float = -math.inf
@@ -33,6 +39,7 @@ class CollectiveRate:
         """Record the latest heartbeat of a rank that has reported no step."""
         if row.cpu >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
             self._worked_at = now
+
         if row.coll_seq > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
                 self._longest_s = max(self._longest_s, now - self._beat_at)
@@ -45,6 +52,7 @@ class CollectiveRate:
         """Return how long this rank may idle while others wait, or None after too few collectives."""
         if self._sequence < _MIN_COLLECTIVES:
             return None
+
         seconds = max(WARM_FLOOR_S if self._beats >= _MIN_REPORTS else PHASE_FLOOR_S, FACTOR * self._longest_s)
         source = f"no steps reported; {self._sequence} collectives ran, at most {format_seconds(self._longest_s)} apart"
         return Limit("setup", seconds, source)

@@ -1,4 +1,9 @@
-"""How long a rank may wait in a collective (`watchdog.collective`), and when torch's own timeout may fire. Pure."""
+"""Decides how long a rank may wait in a collective, which `watchdog.collective` sets.
+
+By default, that is the timeout that the script would have under torchrun. A rank may be waiting for another whose phase
+is allowed to take longer, such as a save, so `wait_limit` extends the wait to match. torch's own timeout must not fire
+first, so `longest_wait_s` says how much time it has to leave.
+"""
 
 from typing import Final
 
@@ -12,7 +17,10 @@ _LONGEST_LEARNED_S: Final = 2 * UNSEEN_S
 
 
 def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
-    """`groups_s`: the longest timeout that the script's process groups would have under torchrun; 0 if unknown."""
+    """Return the basic limit on a wait in a collective.
+
+    `groups_s` is the longest timeout that the script's process groups would have under torchrun, or 0 if unknown.
+    """
     if watchdog.collective_s is not None:
         return Limit("collective", watchdog.collective_s, "watchdog.collective")
     if groups_s > 0:
@@ -21,7 +29,7 @@ def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
 
 
 def wait_limit(watchdog: Watchdog, collective: Limit, phase: Limit) -> Limit:
-    """The bound on a wait for a rank whose phase has the limit `phase`."""
+    """Return the limit on a wait for a rank whose phase has the limit `phase`. It is at least `collective`."""
     seconds = min(phase.seconds, _longest_phase_s(watchdog))
     source = phase.source
     if watchdog.collective_s is None and watchdog.patience_s is not None:

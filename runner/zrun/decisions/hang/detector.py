@@ -1,4 +1,8 @@
-"""Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job."""
+"""Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job.
+
+Process states are those of `ps`: T is stopped by a signal, and D is uninterruptible sleep. A rank's *quiet* time is the
+time since its last progress. roll_call.py defines `ObservedRank` and `Diagnosis`, which all checks use.
+"""
 
 import math
 from collections import Counter
@@ -37,6 +41,7 @@ STOPPED_S: Final = 0.5
 NODE_STOPPED_S: Final = 2.5
 """The threshold when all ranks of a node are stopped. It is longer because schedulers suspend nodes in turn."""
 EXIT_WINDOW_S: Final = 5.0
+"""How long the others may stay in a collective after a rank has exited, before that proves a hang."""
 STALE_S: Final = 2.5
 """Older heartbeats are not evaluated: their node may be unreachable, which is not a hang."""
 _RESUME_SETTLE_S: Final = 1.5
@@ -68,11 +73,13 @@ class _RankHistory:
 
     step: int = 0
     first: int = 0
+    """Its first step in this attempt, or 0 before that."""
     phase: Phase = Phase.BOOT
     phase_age_s: float = 0.0
     quiet_s: float = 0.0
     stopped: bool = False
     runs_since: float = -math.inf
+    """When its timer last started over, as after a suspension. No stall counts from before then."""
     finished_at: float = math.inf
     files_moved_at: float = -math.inf
     active_at: float = -math.inf
@@ -91,6 +98,7 @@ class _Suspicion:
     """
 
     def sharper_than(self, other: "_Suspicion") -> bool:
+        """Return whether this suspicion is stronger than `other`: newly timed out or proved, or of fewer ranks."""
         if self.event.timed_out and not other.event.timed_out:
             return True
         return (self.event.provable and not other.event.provable) or self.culprits < other.culprits
@@ -159,6 +167,7 @@ class HangDetector:
         """Whether the script uses Session. Set by the caller."""
         self.is_idle = False
         """Whether the ranks may be waiting for work, so that this time is no stall. Set by the caller."""
+
         self._watchdog = watchdog
         self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
         self._attempt = attempt
@@ -168,6 +177,7 @@ class HangDetector:
         self._suspended = False
         self._resumed_at = -math.inf
         self._first = self._newest = 0
+        """The attempt's first step, and the newest step that `is_well` has learned from."""
         self._debugged_step = -1
         """The latest step with a debugger prompt. Its duration, reported during the next step, is not learned."""
 
@@ -181,6 +191,7 @@ class HangDetector:
             return False
         if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
             return False
+
         if step > max(self._newest, self._debugged_step + 1):
             self.limits.record_step(max(step_s, quiet_s), step - self._first)
             self._newest = step
@@ -230,33 +241,41 @@ class HangDetector:
             return self._pause_for_debugger(rows, now)
         if any(row.flags & (RowFlag.FAILED | RowFlag.ERROR_REPORT) for row in rows.values()):
             return []  # a rank's failure is already being reported, and it explains why the others wait
+
         self._update_history(rows, now)
         names = phase_names or {}
         standing = resolve_waits(rows, standings or {})
         running = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._learn(running, resumed_step, names)
-        seen = [
+        live_ranks = [
             self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), standing.get(row.rank, ()), now)
             for row in running
         ]
-        waited_for = any(s.inside for s in seen)
-        seen = [self._without_steps(s, now) if waited_for and not s.row.step else s for s in seen]
-        seen = [self._after_training(s, others_ended=len(running) < len(rows)) for s in seen]
-        events = self._suspend(seen, now)
+        waited_for = any(observed.inside for observed in live_ranks)
+        live_ranks = [
+            self._without_steps(observed, now) if waited_for and not observed.row.step else observed
+            for observed in live_ranks
+        ]
+        live_ranks = [self._after_training(observed, others_ended=len(running) < len(rows)) for observed in live_ranks]
+
+        events = self._suspend(live_ranks, now)
         if self._suspended:
             return events
         if self.is_idle:
             return [*events, *self._restart_timers(rows, now)]
+
         if self._watchdog.enabled:
-            suspicion = self._check_stopped(seen, now) or self._check_early_exit(rows, seen, nodes, now)
-            suspicion = suspicion or self._check_communicator(seen, errors or {})
+            suspicion = self._check_stopped(live_ranks, now) or self._check_early_exit(rows, live_ranks, nodes, now)
+            suspicion = suspicion or self._check_communicator(live_ranks, errors or {})
             if any(RowFlag.UNSEEN in row.flags for row in running):
                 pass  # the others may be waiting legitimately for an unmonitored rank
-            elif suspicion is None and not (len(seen) < len(rows) and any(s.awaits_peers for s in seen)):
-                suspicion = self._check_timeout(seen) or self._check_stalled(
-                    seen, now
+            elif suspicion is None and not (
+                len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks)
+            ):
+                suspicion = self._check_timeout(live_ranks) or self._check_stalled(
+                    live_ranks, now
                 )  # unless an early exit explains the wait
-            events += self._report(suspicion, {s.rank: s for s in seen}, now)
+            events += self._report(suspicion, {observed.rank: observed for observed in live_ranks}, now)
         return events
 
     def _pause_for_debugger(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
@@ -291,11 +310,13 @@ class HangDetector:
             if row.step and not history.first:
                 exact = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
                 history.first = min(row.step, (resumed_step or 0) + 1) if exact else row.step
+
             if row.step > max(history.step, history.first, self._debugged_step + 1):
                 index = max(index, row.step - history.first)
                 longest = max(longest, row.step_s)
                 if history.phase is Phase.STEP and self._active is None:
                     longest = max(longest, history.quiet_s)
+
             own = names.get(row.rank, "")
             if (row.phase, own) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
                 # The rank's last report may be one heartbeat old.
@@ -303,6 +324,7 @@ class HangDetector:
             history.step, history.phase = row.step, row.phase
             history.phase_age_s = row.phase_age_s
             history.own_phase = own
+
         if longest > 0:
             self.limits.record_step(longest, index)
 
@@ -314,43 +336,55 @@ class HangDetector:
         if RowFlag.RECORDER in row.flags and row.coll_seq:
             quiet = min(quiet, row.coll_age_s)
         history.quiet_s = min(quiet, now - history.runs_since)
+
         computes = row.cpu >= _WORKING_CPU and quiet >= _CPU_WINDOW_S
         if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
             history.active_at = now
+
         warm = row.step < history.first + WARM_UP
         limit = self.limits.of(row.phase, warm, own_phase)
         return ObservedRank(row, node, history.quiet_s, limit, own_phase, standings, self.stages.get(row.rank, ()))
 
-    def _without_steps(self, seen: ObservedRank, now: float) -> ObservedRank:
+    def _without_steps(self, observed: ObservedRank, now: float) -> ObservedRank:
         """Apply the collective-rate timeout to a rank whose apparent setup is a loop without an optimizer."""
-        history = self._ranks[seen.rank]
+        history = self._ranks[observed.rank]
         limit = history.rate.limit()
-        if limit is None or seen.over or self._setup_is_explicit or seen.row.phase not in {Phase.BOOT, Phase.SETUP}:
-            return seen
+        if (
+            limit is None
+            or observed.over
+            or self._setup_is_explicit
+            or observed.row.phase not in {Phase.BOOT, Phase.SETUP}
+        ):
+            return observed
         history.quiet_s = min(history.quiet_s, history.rate.idle_s(now))
-        return replace(seen, quiet_s=history.quiet_s, limit=limit)
+        return replace(observed, quiet_s=history.quiet_s, limit=limit)
 
-    def _after_training(self, seen: ObservedRank, *, others_ended: bool) -> ObservedRank:
+    def _after_training(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
         """Extend the timeout for post-training work, such as a final test or an upload.
 
         This applies to a rank outside any collective once its Session has closed or other ranks have finished. Neither
         the step timeout nor the exit timeout suits such work.
         """
-        if seen.awaits_peers or not (seen.row.phase is Phase.EXIT or (others_ended and seen.row.phase is Phase.STEP)):
-            return seen
-        limits = (seen.limit, self.limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
-        return replace(seen, limit=max(limits, key=lambda limit: limit.seconds))
+        if observed.awaits_peers or not (
+            observed.row.phase is Phase.EXIT or (others_ended and observed.row.phase is Phase.STEP)
+        ):
+            return observed
+        limits = (observed.limit, self.limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
+        return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))
 
-    def _suspend(self, seen: Sequence[ObservedRank], now: float) -> list[Suspected | Suspended]:
+    def _suspend(self, live_ranks: Sequence[ObservedRank], now: float) -> list[Suspected | Suspended]:
+        """Report a suspension once all ranks are stopped, and its end once any of them runs again."""
         events: list[Suspected | Suspended] = []
-        alive = [s for s in seen if RowFlag.ALIVE in s.row.flags]
-        all_stopped = bool(alive) and all(s.row.state == "T" and s.row.stopped_s >= STOPPED_S for s in alive)
+        alive = [observed for observed in live_ranks if RowFlag.ALIVE in observed.row.flags]
+        all_stopped = bool(alive) and all(
+            observed.row.state == "T" and observed.row.stopped_s >= STOPPED_S for observed in alive
+        )
         if all_stopped and not self._suspended:
             self._suspended = True
             if self._active is not None:
                 events.append(self._withdraw(now))
             events.append(Suspended(self._attempt, stopped=True))
-        elif self._suspended and any(s.row.state != "T" for s in alive):
+        elif self._suspended and any(observed.row.state != "T" for observed in alive):
             self._suspended = False
             self._resumed_at = now
             for history in self._ranks.values():
@@ -358,39 +392,45 @@ class HangDetector:
             events.append(Suspended(self._attempt, stopped=False))
         return events
 
-    def _check_stopped(self, seen: Sequence[ObservedRank], now: float) -> _Suspicion | None:
+    def _check_stopped(self, live_ranks: Sequence[ObservedRank], now: float) -> _Suspicion | None:
         """Detect ranks in state T while another rank runs, which proves a hang."""
         if now - self._resumed_at < _RESUME_SETTLE_S:
             return None
-        running_nodes = {s.node for s in seen if s.row.state != "T"}
+
+        running_nodes = {observed.node for observed in live_ranks if observed.row.state != "T"}
         stopped = [
-            s
-            for s in seen
-            if s.row.state == "T"
+            observed
+            for observed in live_ranks
+            if observed.row.state == "T"
             and (
-                (s.row.stopped_s >= STOPPED_S and (RowFlag.NODE_OTHERS_RUN in s.row.flags or s.node in running_nodes))
-                or (s.row.stopped_s >= NODE_STOPPED_S and running_nodes)
+                (
+                    observed.row.stopped_s >= STOPPED_S
+                    and (RowFlag.NODE_OTHERS_RUN in observed.row.flags or observed.node in running_nodes)
+                )
+                or (observed.row.stopped_s >= NODE_STOPPED_S and running_nodes)
             )
         ]
         if not stopped:
             return None
-        rest = [s for s in seen if s not in stopped]
-        stopped_by_node = Counter(s.node for s in stopped)
+
+        rest = [observed for observed in live_ranks if observed not in stopped]
+        stopped_by_node = Counter(observed.node for observed in stopped)
         # A node's only rank says nothing about its node.
         frozen = {node for node, count in stopped_by_node.items() if count > 1} - running_nodes
-        whole = frozen == set(stopped_by_node) and len({s.node for s in seen}) > 1
-        diagnosis = Diagnosis("node-frozen" if whole else "stopped", stopped, rest)
-        waiting = [s for s in rest if s.inside]
+        are_whole_nodes = frozen == set(stopped_by_node) and len({observed.node for observed in live_ranks}) > 1
+        diagnosis = Diagnosis("node-frozen" if are_whole_nodes else "stopped", stopped, rest)
+
+        waiting = [observed for observed in rest if observed.inside]
         place = collective_of(diagnosis) if waiting else None
         arrived = waiting + _in_same_collective(stopped, waiting)
-        others = f"; {len(arrived)} of {len(seen)} ranks in {place}" if place else ""
+        others = f"; {len(arrived)} of {len(live_ranks)} ranks in {place}" if place else ""
         who = (
-            f"node {', '.join(sorted(frozen))} is frozen: all its ranks ({format_ranks(s.rank for s in stopped)})"
-            if whole
+            f"node {', '.join(sorted(frozen))} is frozen: all its ranks ({format_ranks(observed.rank for observed in stopped)})"
+            if are_whole_nodes
             else ""
         )
-        text = f"{who or format_ranks(s.rank for s in stopped)} stopped by a signal{format_details(stopped)}{others}"
-        longest = max(s.row.stopped_s for s in stopped)
+        text = f"{who or format_ranks(observed.rank for observed in stopped)} stopped by a signal{format_details(stopped)}{others}"
+        longest = max(observed.row.stopped_s for observed in stopped)
         because = [
             f"in state T for {longest:.1f} s while other ranks run",
             "a stopped process cannot make progress until it receives SIGCONT",
@@ -398,103 +438,125 @@ class HangDetector:
         return self._build_suspicion(diagnosis, text, because, collective=place)
 
     def _check_early_exit(
-        self, rows: Mapping[int, RankRow], seen: Sequence[ObservedRank], nodes: Mapping[int, str], now: float
+        self, rows: Mapping[int, RankRow], live_ranks: Sequence[ObservedRank], nodes: Mapping[int, str], now: float
     ) -> _Suspicion | None:
         """Detect a rank that exited with code 0 while all others remain in a collective, which proves a hang."""
-        left = [row for row in rows.values() if row.has_finished]
-        if not left or not seen or not all(s.awaits_peers for s in seen):
+        finished_rows = [row for row in rows.values() if row.has_finished]
+        if not finished_rows or not live_ranks or not all(observed.awaits_peers for observed in live_ranks):
             return None
-        leaving = all(s.row.phase in {Phase.EXIT, Phase.DONE} for s in seen)
+
+        leaving = all(observed.row.phase in {Phase.EXIT, Phase.DONE} for observed in live_ranks)
         window = max(EXIT_WINDOW_S, self.limits.of(Phase.EXIT).seconds) if leaving else EXIT_WINDOW_S
-        since = now - max(self._ranks[row.rank].finished_at for row in left)
-        if since < window or min(min(s.quiet_s, s.row.coll_age_s) for s in seen) < window:
+        since = now - max(self._ranks[row.rank].finished_at for row in finished_rows)
+        if since < window or min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks) < window:
             return None
-        gone = [ObservedRank(row, nodes.get(row.rank, ""), since, Limit("exit", window, "exit window")) for row in left]
-        diagnosis = Diagnosis("early-exit", gone, seen)
+
+        exited_ranks = [
+            ObservedRank(row, nodes.get(row.rank, ""), since, Limit("exit", window, "exit window"))
+            for row in finished_rows
+        ]
+        diagnosis = Diagnosis("early-exit", exited_ranks, live_ranks)
         place = collective_of(diagnosis) or _MEETING
-        who = format_ranks(s.rank for s in gone)
-        waiting = f"{len(seen)} of {len(rows)} ranks in {place}"
-        text = f"{who} ended with code 0 before the others{format_details(gone)}; {waiting}"
-        waits = (
-            f"{format_ranks_with((s.rank for s in seen), 'has', 'have')} been in {place} for more than {window:.0f} s"
-        )
+        who = format_ranks(observed.rank for observed in exited_ranks)
+        waiting = f"{len(live_ranks)} of {len(rows)} ranks in {place}"
+        text = f"{who} ended with code 0 before the others{format_details(exited_ranks)}; {waiting}"
+        waits = f"{format_ranks_with((observed.rank for observed in live_ranks), 'has', 'have')} been in {place} for more than {window:.0f} s"
         because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
         return self._build_suspicion(diagnosis, text, because)
 
-    def _check_communicator(self, seen: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Suspicion | None:
-        """A failed communicator never recovers. The rank that logs the error need not be its cause."""
-        failed = [s.rank for s in seen if s.rank in errors and s.quiet_s >= _ERROR_SETTLE_S]
+    def _check_communicator(self, live_ranks: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Suspicion | None:
+        """Detect a failed communicator, which never recovers. The rank that logs the error need not be its cause."""
+        failed = [
+            observed.rank for observed in live_ranks if observed.rank in errors and observed.quiet_s >= _ERROR_SETTLE_S
+        ]
         if not failed:
             return None
-        diagnosis = Diagnosis("communicator-error", seen, [])
+        diagnosis = Diagnosis("communicator-error", live_ranks, [])
         text = f"communication failed, reported by {format_ranks(failed)}: {errors[failed[0]]}"
         because = ["NCCL logged an asynchronous error, and there has been no progress since"]
         return self._build_suspicion(diagnosis, text, because)
 
-    def _check_timeout(self, seen: Sequence[ObservedRank]) -> _Suspicion | None:
-        """A rank has waited in a collective for longer than allowed, whether or not the others make progress."""
-        overdue = [s for s in seen if s.blocked and s.quiet_s >= self.collective.seconds]
+    def _check_timeout(self, live_ranks: Sequence[ObservedRank]) -> _Suspicion | None:
+        """Detect a wait in a collective that is longer than allowed, whether or not the other ranks make progress."""
+        overdue = [
+            observed for observed in live_ranks if observed.blocked and observed.quiet_s >= self.collective.seconds
+        ]
         if not overdue:
             return None
-        diagnosis = _diagnose(seen, self.meetings)
-        waiting = {s.rank for s in diagnosis.waiting or diagnosis.culprits}
-        overdue = [s for s in overdue if s.rank in waiting]
-        longest_phase = max((s.limit for s in seen), key=lambda limit: limit.seconds)
+
+        diagnosis = _diagnose(live_ranks, self.meetings)
+        waiting = {observed.rank for observed in diagnosis.waiting or diagnosis.culprits}
+        overdue = [observed for observed in overdue if observed.rank in waiting]
+
+        longest_phase = max((observed.limit for observed in live_ranks), key=lambda limit: limit.seconds)
         limit = wait_limit(self._watchdog, self.collective, longest_phase)
-        waited = max((s.quiet_s for s in overdue), default=0.0)
+        waited = max((observed.quiet_s for observed in overdue), default=0.0)
         if waited < limit.seconds:
             return None
+
         reason = (
-            f"{format_ranks(s.rank for s in overdue)} waited in a collective for {waited:.1f} s; "
+            f"{format_ranks(observed.rank for observed in overdue)} waited in a collective for {waited:.1f} s; "
             f"the limit is {format_seconds(limit.seconds)} ({limit.source})"
         )
-        text = summarize_stall(diagnosis, len(seen))
-        confidence = confidence_of(diagnosis, seen, [reason], provable=False)
+        text = summarize_stall(diagnosis, len(live_ranks))
+        confidence = confidence_of(diagnosis, live_ranks, [reason], provable=False)
         because = [reason, *diagnosis.because]
         suspicion = self._build_suspicion(diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
-        return replace(suspicion, quiet_s={s.rank: s.quiet_s for s in overdue})
+        return replace(suspicion, quiet_s={observed.rank: observed.quiet_s for observed in overdue})
 
-    def _check_stalled(self, seen: Sequence[ObservedRank], now: float) -> _Suspicion | None:
+    def _check_stalled(self, live_ranks: Sequence[ObservedRank], now: float) -> _Suspicion | None:
         """Detect ranks that have made no progress within the timeout of their phase."""
-        alive = [s for s in seen if s.row.state != "T"]
-        overdue = any(s.over for s in alive)
-        may_mismatch = any(s.blocked and s.quiet_s >= _MISMATCH_LIMIT.seconds for s in alive)
-        if not (overdue or may_mismatch) or len(alive) < len(seen):
+        alive = [observed for observed in live_ranks if observed.row.state != "T"]
+        overdue = any(observed.over for observed in alive)
+        may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in alive)
+        if not (overdue or may_mismatch) or len(alive) < len(live_ranks):
             return None
-        diagnosis = _diagnose(seen, self.meetings)
+
+        diagnosis = _diagnose(live_ranks, self.meetings)
         culprits = diagnosis.culprits
-        provable = diagnosis.certain and all(s.device_stalled or s.row.cpu < IDLE_CPU for s in culprits)
-        limits = [s.limit for s in culprits]
+        provable = diagnosis.certain and all(
+            observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits
+        )
+        limits = [observed.limit for observed in culprits]
         if provable and diagnosis.kind == "mismatched":
             limits.append(_MISMATCH_LIMIT)
         elif not overdue:
             return None
+
         # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
-        patient = min if diagnosis.certain else max
-        limit = patient(limits, key=lambda limit: limit.seconds)
-        quiet = min(s.quiet_s for s in culprits)
+        choose = min if diagnosis.certain else max
+        limit = choose(limits, key=lambda limit: limit.seconds)
+        quiet = min(observed.quiet_s for observed in culprits)
         if quiet < limit.seconds:
-            return self._check_slow(diagnosis, limit, len(seen))
+            return self._check_slow(diagnosis, limit, len(live_ranks))
+
         signs = find_second_signs(diagnosis, limit)
-        computing = not signs and not any(s.blocked for s in culprits)
+        computing = not signs and not any(observed.blocked for observed in culprits)
         if not signs:
-            if not all(s.row.step for s in culprits) or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
+            if not all(observed.row.step for observed in culprits) or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
                 return None
             signs = [f"step {culprits[0].row.step} unchanged"]
+
         because = [
             (
                 f"no progress for {quiet:.1f} s; the limit of this phase is {format_seconds(limit.seconds)} "
                 f"({limit.source})"
             )
         ]
-        if not all(s.recorded for s in seen):
+        if not all(observed.recorded for observed in live_ranks):
             because.append("collectives are not recorded for this script: only step progress is known")
-        confidence = confidence_of(diagnosis, seen, signs, provable=provable)
+        confidence = confidence_of(diagnosis, live_ranks, signs, provable=provable)
+
         work = self._signs_of_work(diagnosis, now)
         if computing:
-            work.append(f"the CPU is busy, and no rank is waiting for {format_ranks(s.rank for s in culprits)}")
-        waits = [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, seen)
-        text = summarize_stall(diagnosis, len(seen))
+            work.append(
+                f"the CPU is busy, and no rank is waiting for {format_ranks(observed.rank for observed in culprits)}"
+            )
+        waits = (
+            [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, live_ranks)
+        )
+
+        text = summarize_stall(diagnosis, len(live_ranks))
         because += signs
         if not provable:  # signs of life explain only why zrun waits
             because += work + waits
@@ -502,28 +564,33 @@ class HangDetector:
             diagnosis, text, because, confidence, busy=bool(work or waits), on_purpose=bool(waits)
         )
 
-    def _signs_of_waiting(self, diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> list[str]:
-        """A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake."""
-        free = [s.rank for s in diagnosis.culprits if not s.blocked]
+    def _signs_of_waiting(self, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> list[str]:
+        """Describe the signs that the suspects wait on purpose.
+
+        A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake.
+        """
+        free = [observed.rank for observed in diagnosis.culprits if not observed.blocked]
         signs = [
             f"{format_ranks(ranks)} {text}"
             for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input"))
             if (ranks := [rank for rank in free if self.waiting.get(rank) is how])
         ]
-        if all(self.waiting.get(s.rank) is Wait.POLLS and not s.blocked for s in seen):
+        if all(self.waiting.get(observed.rank) is Wait.POLLS and not observed.blocked for observed in live_ranks):
             signs.append("all ranks are polling, and none waits in a collective")
         return signs
 
     def _signs_of_work(self, diagnosis: Diagnosis, now: float) -> list[str]:
-        """With an explicit patience, only heavy file I/O and the stack count."""
+        """Describe the signs that the suspects work. With an explicit patience, only file I/O and the stack count."""
         signs = []
-        suspects = [s for s in diagnosis.culprits if not s.device_stalled]
-        if reading := [s.rank for s in suspects if now - self._ranks[s.rank].files_moved_at < _BUSY_S]:
+        suspects = [observed for observed in diagnosis.culprits if not observed.device_stalled]
+        if reading := [
+            observed.rank for observed in suspects if now - self._ranks[observed.rank].files_moved_at < _BUSY_S
+        ]:
             signs.append(f"{format_ranks_with(reading, 'is', 'are')} reading or writing files")
-        if working := [s.rank for s in suspects if RowFlag.AT_WORK in s.row.flags]:
+        if working := [observed.rank for observed in suspects if RowFlag.AT_WORK in observed.row.flags]:
             who = format_ranks_with(working, "is", "are")
             signs.append(f"{who} saving, compiling or evaluating, according to the stack")
-        active = [s.rank for s in diagnosis.free if now - self._ranks[s.rank].active_at < _BUSY_S]
+        active = [observed.rank for observed in diagnosis.free if now - self._ranks[observed.rank].active_at < _BUSY_S]
         if active and self._watchdog.patience_s is None:
             who = format_ranks_with(active, "shows", "show")
             signs.append(f"{who} work (CPU, disk, network, output or a child process)")
@@ -532,22 +599,23 @@ class HangDetector:
     def _check_slow(self, diagnosis: Diagnosis, limit: Limit, total: int) -> _Suspicion | None:
         """Report ranks that make progress but keep others waiting. Only the collective timeout ends such a wait."""
         culprits = diagnosis.culprits
-        waited = min((s.quiet_s for s in diagnosis.waiting), default=0.0)
-        in_steps = all(s.row.phase is Phase.STEP for s in [*culprits, *diagnosis.waiting])
+        waited = min((observed.quiet_s for observed in diagnosis.waiting), default=0.0)
+        in_steps = all(observed.row.phase is Phase.STEP for observed in [*culprits, *diagnosis.waiting])
         # A wait for an evaluation or a profile that has just ended says nothing about the step.
-        waited_for_step = min(waited, *(s.row.phase_age_s for s in culprits))
+        waited_for_step = min(waited, *(observed.row.phase_age_s for observed in culprits))
         is_long = waited_for_step >= max(_SLOW_S, _SLOW_FACTOR * limit.seconds)
         if diagnosis.kind not in {"not-arrived", "behind"} or not in_steps or not is_long:
             return None
+
         late = format_ranks_with(
-            (s.rank for s in culprits), "is making progress but has", "are making progress but have"
+            (observed.rank for observed in culprits), "is making progress but has", "are making progress but have"
         )
         text = (
-            f"{format_ranks(s.rank for s in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
+            f"{format_ranks(observed.rank for observed in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
             f"{collective_of(diagnosis) or _MEETING}; {late} not arrived{format_details(culprits)}"
         )
         because = [
-            f"{format_ranks(s.rank for s in culprits)} showed progress {min(s.quiet_s for s in culprits):.1f} s ago",
+            f"{format_ranks(observed.rank for observed in culprits)} showed progress {min(observed.quiet_s for observed in culprits):.1f} s ago",
             "a slow rank is not treated as hung; only the collective timeout applies",
         ]
         return self._build_suspicion(Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
@@ -555,14 +623,15 @@ class HangDetector:
     def _build_suspicion(
         self, diagnosis: Diagnosis, text: str, because: list[str], confidence: str = PROVED, **fields: object
     ) -> _Suspicion:
-        """`fields` replace those of the event."""
+        """Turn a diagnosis into a suspicion and its event. `fields` replace those of the event."""
         first = diagnosis.culprits[0]
-        ranks = [s.rank for s in diagnosis.culprits]
-        on_device = any(s.device_stalled and s.row.state != "T" for s in diagnosis.culprits)
+        ranks = [observed.rank for observed in diagnosis.culprits]
+        on_device = any(observed.device_stalled and observed.row.state != "T" for observed in diagnosis.culprits)
         batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
         if diagnosis.kind == "mismatched":
             because = [reason for reason in because if reason not in text]
-        several_nodes = diagnosis.ambiguous and any(s.node != first.node for s in diagnosis.culprits)
+        several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
+
         event = Suspected(
             attempt=self._attempt,
             ranks=ranks,
@@ -574,22 +643,24 @@ class HangDetector:
             batch=str(first.row.batch) if first.row.batch and batch_is_evidence else None,
             collective=collective_of(diagnosis),
             node=None if several_nodes else first.node or None,
-            blind_s=min(s.quiet_s for s in [*diagnosis.culprits, *diagnosis.waiting]),
+            blind_s=min(observed.quiet_s for observed in [*diagnosis.culprits, *diagnosis.waiting]),
             confidence=confidence,
             ambiguous=diagnosis.ambiguous,
             on_device=on_device,
             timeout_s=self.collective.seconds,
-            own_code=not self.session and any(not s.is_held for s in diagnosis.free),
+            own_code=not self.session and any(not observed.is_held for observed in diagnosis.free),
             sides=list(diagnosis.sides),
         )
-        quiet_s = {s.rank: s.quiet_s for s in diagnosis.culprits}
+
+        quiet_s = {observed.rank: observed.quiet_s for observed in diagnosis.culprits}
         return _Suspicion(structs.replace(event, **fields), frozenset(ranks), quiet_s)
 
     def _report(
-        self, suspicion: _Suspicion | None, seen: Mapping[int, ObservedRank], now: float
+        self, suspicion: _Suspicion | None, live_ranks: Mapping[int, ObservedRank], now: float
     ) -> list[Suspected | Suspended]:
+        """Withdraw the standing suspicion after progress, and report the new one if it adds anything."""
         events: list[Suspected | Suspended] = []
-        if self._active is not None and self._has_progressed(self._active, seen):
+        if self._active is not None and self._has_progressed(self._active, live_ranks):
             events.append(self._withdraw(now))
         before = self._active
         if suspicion is not None and (before is None or suspicion.sharper_than(before) or suspicion.changes(before)):
@@ -598,24 +669,32 @@ class HangDetector:
             events.append(suspicion.event)
         return events
 
-    def _has_progressed(self, standing: _Suspicion, seen: Mapping[int, ObservedRank]) -> bool:
+    def _has_progressed(self, standing: _Suspicion, live_ranks: Mapping[int, ObservedRank]) -> bool:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
         if standing.event.kind == "early-exit":
-            return any(not s.awaits_peers or s.quiet_s < EXIT_WINDOW_S for s in seen.values())
-        suspects = [seen[rank] for rank in standing.quiet_s if rank in seen]
+            return any(
+                not observed.awaits_peers or observed.quiet_s < EXIT_WINDOW_S for observed in live_ranks.values()
+            )
+        suspects = [live_ranks[rank] for rank in standing.quiet_s if rank in live_ranks]
         if standing.event.kind in {"stopped", "node-frozen"}:
-            return any(s.row.state != "T" for s in suspects)
+            return any(observed.row.state != "T" for observed in suspects)
         if standing.event.kind == "slow":
-            return any(s.quiet_s < _SLOW_S for rank, s in seen.items() if rank not in standing.culprits)
-        return any(s.quiet_s < standing.quiet_s[s.rank] and s.row.state != "T" for s in suspects)
+            return any(
+                observed.quiet_s < _SLOW_S for rank, observed in live_ranks.items() if rank not in standing.culprits
+            )
+        return any(
+            observed.quiet_s < standing.quiet_s[observed.rank] and observed.row.state != "T" for observed in suspects
+        )
 
     def _withdraw(self, now: float) -> Suspected:
         assert self._active is not None
         event = self._active.event
         self._active = None
+
         pause = event.blind_s + (now - self._reported_at)
         if event.kind not in {"stopped", "node-frozen", "early-exit", "slow"}:
             self.limits.record_pause(pause)
+
         return Suspected(
             attempt=self._attempt,
             ranks=event.ranks,
@@ -633,12 +712,19 @@ class HangDetector:
 
 
 def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[ObservedRank]) -> list[ObservedRank]:
-    """Go by the rows too, because a stop is reported before all ranks' positions in their groups are."""
-    places = {s.place for s in waiting}
-    entries = {(s.row.coll_op, s.row.coll_seq) for s in waiting}
-    return [s for s in ranks if s.inside and (s.place in places or (s.row.coll_op, s.row.coll_seq) in entries)]
+    """Return those of `ranks` that are inside a collective in which one of `waiting` is.
+
+    The heartbeats are compared too, because a stop is reported before all ranks' positions in their groups are.
+    """
+    places = {observed.place for observed in waiting}
+    entries = {(observed.row.coll_op, observed.row.coll_seq) for observed in waiting}
+    return [
+        observed
+        for observed in ranks
+        if observed.inside and (observed.place in places or (observed.row.coll_op, observed.row.coll_seq) in entries)
+    ]
 
 
-def _diagnose(seen: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
-    diagnosis = diagnose_device_stall(seen) or diagnose_stall(seen)
-    return narrow_suspects(consider_meetings(diagnosis, seen, meetings))
+def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
+    diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)
+    return narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))

@@ -1,4 +1,4 @@
-"""Who waits for whom when accelerators are stalled. Pure.
+"""Finds out which ranks wait for which when accelerators are stalled.
 
 All hosts enqueue the same collectives, so their counts prove nothing. The evidence is the newest collective that each
 device has reached. A stalled device that is ahead of another member of its group waits for that member. If all have
@@ -23,14 +23,27 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
     stalled = {rank for rank, row in rows.items() if RowFlag.DEVICE_STALLED in row.flags}
     if not stalled:
         return standings
-    known = {rank: [s for s in at if _is_known(s, rows[rank])] for rank, at in standings.items() if rank in rows}
+
+    known = {
+        rank: [position for position in positions if _is_known(position, rows[rank])]
+        for rank, positions in standings.items()
+        if rank in rows
+    }
     least: dict[int, int] = {}
-    for standing in (standing for at in known.values() for standing in at):
+    for standing in (standing for positions in known.values() for standing in positions):
         least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
+
     for rank in stalled & known.keys():
-        ahead = [s for s in known[rank] if s.on_device and s.sequence > least[s.group]]
-        others = [replace(s, inside=False, blocking=False, oldest=None) for s in known[rank] if s not in ahead]
+        ahead = [
+            position for position in known[rank] if position.on_device and position.sequence > least[position.group]
+        ]
+        others = [
+            replace(position, inside=False, blocking=False, oldest=None)
+            for position in known[rank]
+            if position not in ahead
+        ]
         others.sort(key=lambda standing: standing.on_device)
+        # The wait graph takes a rank's last position as its newest, so the collectives that it waits in come last.
         known[rank] = others + [_inside_oldest(standing, least[standing.group] + 1) for standing in ahead]
     return known
 
@@ -41,31 +54,42 @@ def _is_known(standing: GroupPosition, row: RankRow) -> bool:
 
 
 def _inside_oldest(standing: GroupPosition, oldest: int) -> GroupPosition:
+    """Move a position back into the collective numbered `oldest`, if its operation is known to be the same."""
     same_op = standing.op_since <= oldest
     return replace(standing.back_to(oldest) if same_op else standing, inside=True)
 
 
-def diagnose_device_stall(seen: Sequence[ObservedRank]) -> Diagnosis | None:
-    """None unless a device is stalled and all ranks' positions are known. Expects resolved standings."""
-    if not any(s.device_stalled for s in seen) or not all(s.standings and s.recorded for s in seen):
+def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
+    """Return the cause of a stall of devices, or None if none is stalled or a rank's position is unknown.
+
+    The ranks' positions must come from `resolve_waits`.
+    """
+    if not any(observed.device_stalled for observed in live_ranks) or not all(
+        observed.standings and observed.recorded for observed in live_ranks
+    ):
         return None
-    if mismatch := _find_mismatch(seen):
+    if mismatch := _find_mismatch(live_ranks):
         return mismatch
-    cause = find_wait_cause({s.rank: s.standings for s in seen})
-    awaited = [s for s in seen if cause is not None and s.rank in cause.culprits]
-    free = [s for s in seen if not s.blocked]
-    if cause is not None and (absent := [s for s in awaited if not s.blocked]):
-        return Diagnosis.among(seen, cause.kind, absent, cause.because)
+
+    cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
+    awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
+    free = [observed for observed in live_ranks if not observed.blocked]
+    if cause is not None and (absent := [observed for observed in awaited if not observed.blocked]):
+        return Diagnosis.among(live_ranks, cause.kind, absent, cause.because)
+
     if free:  # the stalled devices may wait for these ranks in a send or receive, which has no marker
-        reason = (
-            f"the device of {format_ranks(s.rank for s in seen if s.device_stalled)} is stalled, and others are not"
-        )
-        idle = all(s.over and s.row.cpu < IDLE_CPU for s in free)  # so they stand still whatever the devices do
-        return Diagnosis.among(seen, "behind" if idle else "inconclusive", free if idle else seen, [reason])
+        reason = f"the device of {format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)} is stalled, and others are not"
+        idle = all(
+            observed.over and observed.row.cpu < IDLE_CPU for observed in free
+        )  # so they stand still whatever the devices do
+        return Diagnosis.among(live_ranks, "behind" if idle else "inconclusive", free if idle else live_ranks, [reason])
+
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
-        return Diagnosis.among(seen, "stalled-in-collective", seen, [reason])
-    return Diagnosis.among(seen, "device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, cause.because)
+        return Diagnosis.among(live_ranks, "stalled-in-collective", live_ranks, [reason])
+    return Diagnosis.among(
+        live_ranks, "device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, cause.because
+    )
 
 
 def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
@@ -78,25 +102,34 @@ def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
 
     for members in groups.values():
         slowest = min(standing.sequence for standing in members.values())
-        there = {rank: s.back_to(slowest) for rank, s in members.items() if s.op_since <= slowest}
-        any_known = max((standing.bytes for standing in there.values()), default=0)
-        there = {rank: replace(s, bytes=s.bytes or any_known) for rank, s in there.items()}
-        if find_mismatch(there):
-            return there
+        at_slowest = {
+            rank: position.back_to(slowest) for rank, position in members.items() if position.op_since <= slowest
+        }
+        # A size of 0 is unknown, and must not count as a difference.
+        known_size = max((standing.bytes for standing in at_slowest.values()), default=0)
+        at_slowest = {
+            rank: replace(position, bytes=position.bytes or known_size) for rank, position in at_slowest.items()
+        }
+        if find_mismatch(at_slowest):
+            return at_slowest
     return {}
 
 
-def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
+def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     """Name the ranks whose collective differs from that of their group's majority, or else all that were compared."""
-    positions = compare_devices({s.rank: s.standings for s in seen})
+    positions = compare_devices({observed.rank: observed.standings for observed in live_ranks})
     cause = find_mismatch(positions)
     if cause is None:
         return None
 
     group = positions[cause.culprits[0]].group
-    group_size = sum(standing.group == group and standing.on_device for s in seen for standing in s.standings)
+    group_size = sum(
+        standing.group == group and standing.on_device for observed in live_ranks for standing in observed.standings
+    )
     [(usual, count)] = Counter(standing.op for standing in positions.values()).most_common(1)
     odd = {rank for rank, standing in positions.items() if standing.op != usual}
     named = odd if odd and 2 * count > group_size else positions.keys()
-    diagnosis = Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], cause.because)
+    diagnosis = Diagnosis.among(
+        live_ranks, "mismatched", [observed for observed in live_ranks if observed.rank in named], cause.because
+    )
     return replace(diagnosis, certain=True, sides=cause.sides)

@@ -20,72 +20,81 @@ _SETTLED_S: Final = 5.0
 
 
 def consider_meetings(
-    diagnosis: Diagnosis, seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+    diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis:
     """Take the ranks in a meeting off the suspects, unless they are at odds with other ranks."""
-    met = [observed for observed in seen if observed.row.meeting]
-    if not met:
+    in_meeting = [observed for observed in live_ranks if observed.row.meeting]
+    if not in_meeting:
         return diagnosis
-    if _are_comparable(seen, positions):
-        proof = _prove_different_meetings(seen, positions) or _prove_skipped_collective(seen, positions)
+    if _are_comparable(live_ranks, positions):
+        proof = _prove_different_meetings(live_ranks, positions) or _prove_skipped_collective(live_ranks, positions)
         if proof is not None:
             return proof
-    if len(met) == len(seen) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
+    if len(in_meeting) == len(live_ranks) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
         return diagnosis
 
-    absent = [observed for observed in seen if not observed.row.meeting]
+    absent = [observed for observed in live_ranks if not observed.row.meeting]
     culprits = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
     ahead = [observed for observed in absent if observed.blocked]
     if ahead and not culprits:
-        return _diagnose_skipped_collective(seen, ahead, diagnosis.culprits)
+        return _diagnose_skipped_collective(live_ranks, ahead, diagnosis.culprits)
 
     culprits = [culprit for culprit in culprits if not culprit.blocked] or culprits or absent
     if culprits[0].device_stalled:
-        return Diagnosis.among(seen, "device-stuck", culprits)
-    return Diagnosis.among(seen, "behind" if culprits[0].blocked else "not-arrived", culprits)
+        return Diagnosis.among(live_ranks, "device-stuck", culprits)
+    return Diagnosis.among(live_ranks, "behind" if culprits[0].blocked else "not-arrived", culprits)
 
 
-def _are_comparable(seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]) -> bool:
-    """A free rank may be saving, so the proof waits for it. One with fewer meetings is about to leave its last."""
-    if not all(observed.blocked and observed.quiet_s >= _SETTLED_S and observed.rank in positions for observed in seen):
+def _are_comparable(live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]) -> bool:
+    """Return whether all ranks are blocked after the same number of meetings, as a proof requires.
+
+    A rank that is not blocked may be saving. One with fewer meetings is about to leave its last.
+    """
+    if not all(
+        observed.blocked and observed.quiet_s >= _SETTLED_S and observed.rank in positions for observed in live_ranks
+    ):
         return False
-    return len({positions[observed.rank].completed for observed in seen}) == 1
+    return len({positions[observed.rank].completed for observed in live_ranks}) == 1
 
 
 def _prove_different_meetings(
-    seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+    live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis | None:
     parties: dict[int, list[int]] = {}
-    for observed in seen:
+    for observed in live_ranks:
         if channel := positions[observed.rank].channel:
             parties.setdefault(channel, []).append(observed.rank)
     if len(parties) < 2:
         return None
 
     reason = f"different waits of zrun's for all ranks: {'; '.join(map(format_ranks, parties.values()))}"
-    culprits = [observed for observed in seen if positions[observed.rank].channel]
-    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    culprits = [observed for observed in live_ranks if positions[observed.rank].channel]
+    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, [reason])
     return replace(diagnosis, certain=True, sides=[ranks[0] for ranks in parties.values()])
 
 
 def _prove_skipped_collective(
-    seen: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
+    live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis | None:
     # A stalled device may yet reach a collective that its host has enqueued.
-    met = [observed for observed in seen if positions[observed.rank].channel and not observed.device_stalled]
-    if not met or not all(observed.recorded for observed in seen):
+    in_meeting = [
+        observed for observed in live_ranks if positions[observed.rank].channel and not observed.device_stalled
+    ]
+    if not in_meeting or not all(observed.recorded for observed in live_ranks):
         return None
-    reached = _find_least_sequences(met)
-    last_step = min((observed.row.step for observed in met if observed.own_phase == AFTER_TRAINING), default=None)
+    reached = _find_least_sequences(in_meeting)
+    last_step = min(
+        (observed.row.step for observed in in_meeting if observed.own_phase == AFTER_TRAINING), default=None
+    )
 
     ahead = []
-    for observed in seen:
+    for observed in live_ranks:
         awaited = _find_awaited(observed, positions[observed.rank], last_step)
         if awaited is not None and awaited.sequence > reached.get(awaited.group, awaited.sequence):
             ahead.append(observed)
     if not ahead:
         return None
-    return replace(_diagnose_skipped_collective(seen, ahead, met), certain=True)
+    return replace(_diagnose_skipped_collective(live_ranks, ahead, in_meeting), certain=True)
 
 
 def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
@@ -117,13 +126,13 @@ def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: 
 
 
 def _diagnose_skipped_collective(
-    seen: Sequence[ObservedRank], ahead: Sequence[ObservedRank], skipped: Sequence[ObservedRank]
+    live_ranks: Sequence[ObservedRank], ahead: Sequence[ObservedRank], skipped: Sequence[ObservedRank]
 ) -> Diagnosis:
-    """Name the smaller party."""
+    """Blame the smaller party: the ranks `ahead` in a collective, or those that have `skipped` it."""
     reason = (
         f"different collectives: {format_ranks(observed.rank for observed in ahead)} {ahead[0].place}; "
         f"{format_ranks(observed.rank for observed in skipped)} went on without it"
     )
     culprits = ahead if len(ahead) <= len(skipped) else skipped
-    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, [reason])
     return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))

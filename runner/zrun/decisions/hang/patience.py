@@ -1,4 +1,9 @@
-"""How long a suspect that is not provably hung may stand still before the attempt is ended. Pure."""
+"""Decides how long a suspect that is not provably hung may stand still before the attempt is ended.
+
+Ending a mere pause loses work, and waiting for a real hang loses time. An idle suspect therefore gets about as long as
+a restart would cost (`idle_patience_s`). One that shows work, or has stalled at that place before, gets the collective
+timeout (`full_patience_s`). job/recovery/faults.py chooses between the two, and sets the timer.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,11 @@ Scripts are written to get by with torch's default timeout for NCCL, so without 
 _GIL_FACTOR: Final = 2.0
 """Native calls that hold the GIL return more often than other stalls end."""
 _V1_REPEATED_S: Final = 120.0
+"""Under the first policy version, the minimum for a stall that has also ended the previous attempt."""
 
 
 def patience_s(job: Job, *, own_code: bool = False) -> float:
-    """`watchdog.patience` if set; else the least that a suspect gets, which grows with the pauses seen so far."""
+    """Return `watchdog.patience` if set, or else the least patience, which grows with the pauses seen so far."""
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     learned = 3.0 * job.longest_pause_s
@@ -34,22 +40,25 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
 
 
 def is_adaptive(job: Job) -> bool:
+    """Return whether zrun chooses the patience for each suspicion, because the user has set none."""
     return job.policy >= Policy.V2 and _explicit_s(job) is None
 
 
 def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
-    """For a suspect that shows no work: as long as a restart would lose, between its minimum and the full patience."""
+    """Return the patience for a suspect that shows no work: what a restart would lose, within its bounds."""
     if (explicit := _explicit_s(job)) is not None:
         return explicit
+
     factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
     if job.policy < Policy.V2:
         return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
+
     least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
     return min(max(least, _restart_cost_s(job, event, now)), full_patience_s(job, event))
 
 
 def full_patience_s(job: Job, event: Suspected) -> float:
-    """For a suspect that works or has stalled here before.
+    """Return the patience for a suspect that works or has stalled here before.
 
     If other ranks wait for it, the hang detector reports the collective timeout first. If none do, a short timeout of
     the script's is no reason to end it.
@@ -63,7 +72,11 @@ def full_patience_s(job: Job, event: Suspected) -> float:
 
 def stalled_here_before(job: Job, event: Suspected) -> bool:
     """A stall that recurs is probably part of the script. Lines are compared where known, and steps otherwise."""
-    earlier = [i.suspected for i in job.incidents if not i.open and i.suspected and not i.suspected.provable]
+    earlier = [
+        incident.suspected
+        for incident in job.incidents
+        if not incident.open and incident.suspected and not incident.suspected.provable
+    ]
     if event.where and any(stall.where == event.where for stall in earlier):
         return True
     lines_differ = event.where and earlier and earlier[-1].where
@@ -72,8 +85,14 @@ def stalled_here_before(job: Job, event: Suspected) -> bool:
 
 def _ended_here_before(job: Job, event: Suspected) -> bool:
     """Was the previous attempt ended on suspicion at this step or a later one?"""
-    previous = [i for i in job.incidents if i.attempt == job.attempt - 1 and not i.suspicion]
-    stalls = [i.suspected for i in previous if i.fault is FaultClass.HANG and i.suspected is not None]
+    previous = [
+        incident for incident in job.incidents if incident.attempt == job.attempt - 1 and not incident.suspicion
+    ]
+    stalls = [
+        incident.suspected
+        for incident in previous
+        if incident.fault is FaultClass.HANG and incident.suspected is not None
+    ]
     return any(not stall.provable and (event.step or 0) <= (stall.step or 0) for stall in stalls)
 
 
@@ -82,12 +101,18 @@ def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
     attempt = job.current
     if attempt is None:
         return 0.0
+
     stalled_at = now - event.blind_s
     began = attempt.resumed_step or 0
     completed = (event.step or 0) - 1
     if attempt.started_at is None or completed <= began:
         return stalled_at - attempt.ordered_at
-    saved = max(began, event.snapshot_step, *(c.step for c in job.checkpoints if c.attempt == attempt.number))
+
+    saved = max(
+        began,
+        event.snapshot_step,
+        *(checkpoint.step for checkpoint in job.checkpoints if checkpoint.attempt == attempt.number),
+    )
     unsaved_share = max(0, completed - saved) / (completed - began)
     return attempt.started_at - attempt.ordered_at + unsaved_share * (stalled_at - attempt.started_at)
 

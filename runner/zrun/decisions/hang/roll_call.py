@@ -1,6 +1,8 @@
 """Splits stalled ranks into suspects and the ranks that wait for them, and summarizes this in one line.
 
 The functions are stateless. detector.py decides whether a stall has lasted long enough to report.
+
+A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered.
 """
 
 from collections import Counter
@@ -17,6 +19,7 @@ from zrun.decisions.hang.wait_graph import find_wait_cause
 
 BUSY_CPU: Final = 0.8
 _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node-frozen", "early-exit"}
+"""The kinds of diagnosis that have evidence against each of their culprits."""
 _MAX_LISTED_RANKS: Final = 4
 """The maximum number of ranks to describe individually."""
 
@@ -43,6 +46,7 @@ class ObservedRank:
 
     @property
     def inside(self) -> bool:
+        """Whether it is inside a collective, on its host or on its stalled device."""
         if self.device_stalled and any(standing.inside for standing in self.standings):
             return True
         return RowFlag.IN_COLLECTIVE in self.row.flags
@@ -72,6 +76,7 @@ class ObservedRank:
 
     @property
     def recorded(self) -> bool:
+        """Whether its collectives are recorded."""
         return RowFlag.RECORDER in self.row.flags
 
     @property
@@ -83,6 +88,7 @@ class ObservedRank:
 
     @property
     def over(self) -> bool:
+        """Whether it has made no progress for the whole limit of its phase."""
         return self.quiet_s >= self.limit.seconds
 
 
@@ -105,11 +111,15 @@ class Diagnosis:
 
     @classmethod
     def among(
-        cls, seen: Sequence[ObservedRank], kind: str, culprits: Sequence[ObservedRank], because: Sequence[str] = ()
+        cls,
+        live_ranks: Sequence[ObservedRank],
+        kind: str,
+        culprits: Sequence[ObservedRank],
+        because: Sequence[str] = (),
     ) -> "Diagnosis":
-        """All of `seen` that are not culprits wait."""
-        named = {s.rank for s in culprits}
-        return cls(kind, culprits, [s for s in seen if s.rank not in named], because)
+        """Return a diagnosis in which all of `live_ranks` that are not culprits wait."""
+        named = {observed.rank for observed in culprits}
+        return cls(kind, culprits, [observed for observed in live_ranks if observed.rank not in named], because)
 
     @property
     def ambiguous(self) -> bool:
@@ -120,83 +130,112 @@ class Diagnosis:
     def free(self) -> list[ObservedRank]:
         """The culprits that neither a collective nor their device keeps from running the script's code."""
         overtaken = self.kind in {"behind", "inconclusive"}  # and so inside an asynchronous collective at most
-        hosts = [s for s in self.culprits if not s.device_stalled]
-        return [s for s in hosts if not s.inside or overtaken or (s.stages and s.in_point_to_point)]
+        hosts = [observed for observed in self.culprits if not observed.device_stalled]
+        return [
+            observed
+            for observed in hosts
+            if not observed.inside or overtaken or (observed.stages and observed.in_point_to_point)
+        ]
 
 
-def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:
+def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Split the live ranks using the wait graph, or as a single process group if positions are unknown."""
-    recorded = all(s.recorded for s in seen)
+    recorded = all(observed.recorded for observed in live_ranks)
     cause = (
-        find_wait_cause({s.rank: s.standings for s in seen}) if recorded and all(s.standings for s in seen) else None
+        find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
+        if recorded and all(observed.standings for observed in live_ranks)
+        else None
     )
-    paired = {s.rank for s in seen if s.in_point_to_point}
+
+    paired = {observed.rank for observed in live_ranks if observed.in_point_to_point}
     if recorded and paired and (cause is None or paired.intersection(cause.culprits)):
-        return _diagnose_point_to_point(seen)
+        return _diagnose_point_to_point(live_ranks)
     if cause is not None:
-        culprits = [s for s in seen if s.rank in cause.culprits]
-        diagnosis = Diagnosis.among(seen, cause.kind, culprits, cause.because)
+        culprits = [observed for observed in live_ranks if observed.rank in cause.culprits]
+        diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
         return replace(diagnosis, certain=cause.certain, sides=cause.sides)
-    if recorded and all(s.row.step and not s.row.coll_seq for s in seen):  # the ranks run independently
-        return Diagnosis(_classify_uniform_stall(seen, inside=False), [s for s in seen if s.over] or list(seen), [])
-    inside = [s for s in seen if s.inside]
-    outside = [s for s in seen if not s.inside]
+
+    if recorded and all(
+        observed.row.step and not observed.row.coll_seq for observed in live_ranks
+    ):  # the ranks run independently
+        return Diagnosis(
+            _classify_uniform_stall(live_ranks, inside=False),
+            [observed for observed in live_ranks if observed.over] or list(live_ranks),
+            [],
+        )
+
+    # Without the graph, the suspects are the ranks that have entered fewer collectives, or else fewer steps.
+    inside = [observed for observed in live_ranks if observed.inside]
+    outside = [observed for observed in live_ranks if not observed.inside]
     if inside and outside:
-        furthest = max(s.row.coll_seq for s in inside)
-        absent = [s for s in outside if s.row.coll_seq < furthest]
+        furthest = max(observed.row.coll_seq for observed in inside)
+        absent = [observed for observed in outside if observed.row.coll_seq < furthest]
         if not absent:
             return Diagnosis(
-                "inconclusive", list(seen), [], [f"{format_ranks(s.rank for s in outside)} advanced beyond the others"]
+                "inconclusive",
+                list(live_ranks),
+                [],
+                [f"{format_ranks(observed.rank for observed in outside)} advanced beyond the others"],
             )
-        return Diagnosis.among(seen, "not-arrived", absent)
-    if recorded and len({s.row.coll_seq for s in seen}) > 1:
-        least = min(s.row.coll_seq for s in seen)
+        return Diagnosis.among(live_ranks, "not-arrived", absent)
+
+    if recorded and len({observed.row.coll_seq for observed in live_ranks}) > 1:
+        least = min(observed.row.coll_seq for observed in live_ranks)
         kind = "behind" if inside else "not-arrived"
-        return Diagnosis.among(seen, kind, [s for s in seen if s.row.coll_seq == least])
-    if len({s.row.step for s in seen}) > 1:
-        least = min(s.row.step for s in seen)
-        return Diagnosis.among(seen, "behind", [s for s in seen if s.row.step == least])
-    return Diagnosis(_classify_uniform_stall(seen, bool(inside)), list(seen), [])
+        return Diagnosis.among(
+            live_ranks, kind, [observed for observed in live_ranks if observed.row.coll_seq == least]
+        )
+    if len({observed.row.step for observed in live_ranks}) > 1:
+        least = min(observed.row.step for observed in live_ranks)
+        return Diagnosis.among(
+            live_ranks, "behind", [observed for observed in live_ranks if observed.row.step == least]
+        )
+    return Diagnosis(_classify_uniform_stall(live_ranks, bool(inside)), list(live_ranks), [])
 
 
-def _diagnose_point_to_point(seen: Sequence[ObservedRank]) -> Diagnosis:
+def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Find the ranks that wait for nobody. Counts of sends and receives cannot be compared between ranks."""
-    free = [s for s in seen if not s.inside]
-    paired = [s for s in seen if s.in_point_to_point]
+    free = [observed for observed in live_ranks if not observed.inside]
+    paired = [observed for observed in live_ranks if observed.in_point_to_point]
     # A pipeline stage computes while its last send is pending, so only a receive shows that it waits.
-    sending = [s for s in paired if s.stages and s.row.coll_op == "send"]
+    sending = [observed for observed in paired if observed.stages and observed.row.coll_op == "send"]
     culprits = free or sending or paired
-    named = {s.rank for s in culprits}
-    waiting = [s for s in seen if s.rank not in named]
+    named = {observed.rank for observed in culprits}
+    waiting = [observed for observed in live_ranks if observed.rank not in named]
+
     if waiting and (free or len(culprits) == 1):
         return Diagnosis("not-arrived", culprits, waiting)
-    if waiting or any(s.stages for s in seen):
-        return Diagnosis("inconclusive", culprits, waiting, [_by_collective(seen)])
+    if waiting or any(observed.stages for observed in live_ranks):
+        return Diagnosis("inconclusive", culprits, waiting, [_by_collective(live_ranks)])
     return Diagnosis("stalled-in-collective", culprits, [])
 
 
-def _classify_uniform_stall(seen: Sequence[ObservedRank], inside: bool) -> str:
+def _classify_uniform_stall(live_ranks: Sequence[ObservedRank], inside: bool) -> str:
     if inside:
-        ops = {s.row.coll_op for s in seen}
+        ops = {observed.row.coll_op for observed in live_ranks}
         return "mismatched" if len(ops) > 1 and not ops & POINT_TO_POINT else "stalled-in-collective"
-    return "all-in-loader" if all(RowFlag.IN_LOADER in s.row.flags for s in seen) else "all-stuck"
+    return "all-in-loader" if all(RowFlag.IN_LOADER in observed.row.flags for observed in live_ranks) else "all-stuck"
 
 
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
     for group in (diagnosis.waiting, diagnosis.culprits):
         placed = _without_bystanders(group)
-        places = Counter(s.place for s in placed if s.recorded and s.row.coll_seq and not s.row.meeting)
-        if places and any(s.blocked for s in group) | (group is diagnosis.waiting):
+        places = Counter(
+            observed.place
+            for observed in placed
+            if observed.recorded and observed.row.coll_seq and not observed.row.meeting
+        )
+        if places and any(observed.blocked for observed in group) | (group is diagnosis.waiting):
             return places.most_common(1)[0][0]
     return None
 
 
 def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]:
     """Leave out devices that are stalled outside any collective, as behind a receive, if other ranks are inside one."""
-    if not any(s.inside for s in group):
+    if not any(observed.inside for observed in group):
         return group
-    return [s for s in group if s.inside or not s.device_stalled]
+    return [observed for observed in group if observed.inside or not observed.device_stalled]
 
 
 def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
@@ -204,77 +243,81 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     culprits = diagnosis.culprits
     waiting = diagnosis.waiting
     because = "; ".join(diagnosis.because)
-    who = format_ranks(s.rank for s in culprits)
+    who = format_ranks(observed.rank for observed in culprits)
     others = f"{len(_without_bystanders(waiting))} of {total} ranks"
     alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
     place = collective_of(diagnosis)
-    still = f"{min(s.quiet_s for s in culprits):.1f} s"
-    each = format_details(culprits)
-    first = format_details(culprits[:1])
-    sides = [s for s in (*culprits, *waiting) if s.rank in diagnosis.sides]
-    each_side = format_details(sorted(sides, key=lambda s: s.rank) or culprits)
+    duration = f"{min(observed.quiet_s for observed in culprits):.1f} s"
+    details = format_details(culprits)
+    first_details = format_details(culprits[:1])
+    sides = [observed for observed in (*culprits, *waiting) if observed.rank in diagnosis.sides]
+    side_details = format_details(sorted(sides, key=lambda observed: observed.rank) or culprits)
+
     match diagnosis.kind:
         case "not-arrived" if place:
-            verb = "in" if any(s.blocked for s in waiting) else "past the entry of"
-            return f"{others} {verb} {place}; {who} missing{each}"
-        case "not-arrived" | "behind" if waiting and all(s.row.meeting for s in waiting):
-            return f"{others} waiting; {who} missing{each}"
+            verb = "in" if any(observed.blocked for observed in waiting) else "past the entry of"
+            return f"{others} {verb} {place}; {who} missing{details}"
+        case "not-arrived" | "behind" if waiting and all(observed.row.meeting for observed in waiting):
+            return f"{others} waiting; {who} missing{details}"
         case "behind" if place and culprits[0].inside and RowFlag.GIL_HELD in culprits[0].row.flags:
             # Without the GIL, the rank cannot record that it has left its last collective.
-            return f"{others} in {place}; {who} missing{each}"
+            return f"{others} in {place}; {who} missing{details}"
         case "behind" if place and culprits[0].inside:
-            return f"{others} in {place}; {who} still in {culprits[0].place}{each}"
-        case "device-stuck" if all(s.row.meeting for s in waiting):
-            return f"the device of {who} is stuck{each}"
+            return f"{others} in {place}; {who} still in {culprits[0].place}{details}"
+        case "device-stuck" if all(observed.row.meeting for observed in waiting):
+            return f"the device of {who} is stuck{details}"
         case "device-stuck":
-            return f"{others} in {place}; the device of {who} is stuck before it{each}"
+            return f"{others} in {place}; the device of {who} is stuck before it{details}"
         case "stalled-in-collective" if culprits[0].device_stalled:
-            return f"{alike} stalled for {still} after reaching {place}{first}"
+            return f"{alike} stalled for {duration} after reaching {place}{first_details}"
         case "stalled-in-collective":
-            return f"all {total} ranks in {place} for {still} without completing it{first}"
+            return f"all {total} ranks in {place} for {duration} without completing it{first_details}"
         case "mismatched":
-            what = diagnosis.because[0] if diagnosis.because else f"different collectives: {_by_collective(culprits)}"
-            return f"ranks are in {what}{each_side}"
+            difference = (
+                diagnosis.because[0] if diagnosis.because else f"different collectives: {_by_collective(culprits)}"
+            )
+            return f"ranks are in {difference}{side_details}"
         case "deadlock":
-            return f"{who} wait for each other across groups: {because}{each_side}"
+            return f"{who} wait for each other across groups: {because}{side_details}"
         case "inconclusive":
-            return f"{who} without progress for {still} with no clear cause: {because}{each}"
+            return f"{who} without progress for {duration} with no clear cause: {because}{details}"
         case "all-in-loader":
-            return f"{alike} in the data loader for {still}{first}"
+            return f"{alike} in the data loader for {duration}{first_details}"
         case "all-stuck":
-            return f"{alike} without progress for {still}, none in a collective{first}"
+            return f"{alike} without progress for {duration}, none in a collective{first_details}"
         case _:
-            furthest = max((s.row.step for s in waiting), default=0)
-            return f"{who} behind: no progress for {still}{each}, others at step {furthest}"
+            furthest = max((observed.row.step for observed in waiting), default=0)
+            return f"{who} behind: no progress for {duration}{details}, others at step {furthest}"
 
 
 def format_details(group: Sequence[ObservedRank]) -> str:
     """Format ` (phase step, step 41, batch …)` for one rank, or for the first few of several."""
-    positions = [_describe_position(s) for s in group[:_MAX_LISTED_RANKS]]
+    positions = [_describe_position(observed) for observed in group[:_MAX_LISTED_RANKS]]
     if len(group) == 1:
         return f" ({positions[0]})"
-    listed = "; ".join(f"{s.rank}: {text}" for s, text in zip(group, positions, strict=False))
+    listed = "; ".join(f"{observed.rank}: {text}" for observed, text in zip(group, positions, strict=False))
     more = f"; and {len(group) - _MAX_LISTED_RANKS} more" if len(group) > _MAX_LISTED_RANKS else ""
     return f" ({listed}{more})"
 
 
 def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
     """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
-    seen = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
+    observed = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
     state = "failed" if RowFlag.FAILED in row.flags else "finished" if RowFlag.FINISHED in row.flags else ""
     state = state or ("alive" if RowFlag.ALIVE in row.flags else "absent")
-    where = f"in {seen.place}" if seen.inside else "in no collective"
-    where += f" (last {seen.place})" if row.coll_seq and not seen.inside else ""
-    return f"rank {row.rank}: {state}, {_describe_position(seen)}, {where}, last progress {row.age_s:.1f} s before"
+    where = f"in {observed.place}" if observed.inside else "in no collective"
+    where += f" (last {observed.place})" if row.coll_seq and not observed.inside else ""
+    return f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, last progress {row.age_s:.1f} s before"
 
 
-def _describe_position(seen: ObservedRank) -> str:
-    row = seen.row
-    parts = [f"phase {seen.own_phase or row.phase.label}"]
-    if seen.stages:
-        parts.insert(0, f"pipeline stage {' or '.join(map(str, seen.stages))}")
-    if seen.device_stalled and row.state != "T":
+def _describe_position(observed: ObservedRank) -> str:
+    row = observed.row
+    parts = [f"phase {observed.own_phase or row.phase.label}"]
+    if observed.stages:
+        parts.insert(0, f"pipeline stage {' or '.join(map(str, observed.stages))}")
+    if observed.device_stalled and row.state != "T":
         return f"{', '.join(parts)}, device stalled, host at step {row.step}"
+
     if row.step:
         parts.append(f"step {row.step}")
     if row.batch is not None:
@@ -283,6 +326,7 @@ def _describe_position(seen: ObservedRank) -> str:
         parts.append("in its data loader")
     if RowFlag.GIL_HELD in row.flags:
         parts.append("alive, interpreter blocked (GIL)")
+
     if row.state == "D":
         parts.append("in uninterruptible sleep")
     elif row.state == "T":
@@ -294,6 +338,6 @@ def _describe_position(seen: ObservedRank) -> str:
 
 def _by_collective(group: Sequence[ObservedRank]) -> str:
     places: dict[str, list[int]] = {}
-    for s in group:
-        places.setdefault(s.place, []).append(s.rank)
+    for observed in group:
+        places.setdefault(observed.place, []).append(observed.rank)
     return "; ".join(f"{format_ranks(ranks)} in {place}" for place, ranks in places.items())

@@ -1,4 +1,8 @@
-"""Finds evidence of a hang other than missing progress, and derives the kind of hang and the confidence."""
+"""Finds evidence of a hang other than missing progress, and derives the kind of hang and the confidence.
+
+A long step also shows no progress. detector.py therefore looks for a *second sign*, such as an idle CPU or peers that
+wait, before it suspects a rank. State D is the kernel's uninterruptible sleep.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -19,11 +23,13 @@ def classify_hang(diagnosis: Diagnosis) -> str:
     """Return the kind of hang, refined by the culprits' process state where that is more specific."""
     if diagnosis.kind not in _REFINABLE_KINDS:
         return diagnosis.kind
-    if all(RowFlag.GIL_HELD in s.row.flags for s in diagnosis.culprits):
+    if all(RowFlag.GIL_HELD in observed.row.flags for observed in diagnosis.culprits):
         return "gil-held"
-    if all(s.row.state == "D" for s in diagnosis.culprits):
+    if all(observed.row.state == "D" for observed in diagnosis.culprits):
         return "uninterruptible"
-    if diagnosis.kind == "not-arrived" and all(RowFlag.IN_LOADER in s.row.flags for s in diagnosis.culprits):
+    if diagnosis.kind == "not-arrived" and all(
+        RowFlag.IN_LOADER in observed.row.flags for observed in diagnosis.culprits
+    ):
         return "in-loader"
     return diagnosis.kind
 
@@ -33,8 +39,8 @@ def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
     if diagnosis.waiting or diagnosis.kind != "all-stuck":
         return diagnosis
     for stuck in (
-        [s for s in diagnosis.culprits if s.row.state == "D"],
-        [s for s in diagnosis.culprits if RowFlag.GIL_HELD in s.row.flags],
+        [observed for observed in diagnosis.culprits if observed.row.state == "D"],
+        [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags],
     ):
         if stuck and len(stuck) < len(diagnosis.culprits):
             return Diagnosis.among(diagnosis.culprits, "behind", stuck)
@@ -44,22 +50,24 @@ def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
 def find_second_signs(diagnosis: Diagnosis, limit: Limit) -> list[str]:
     """Describe the evidence that corroborates the lack of progress."""
     signs = list(diagnosis.because)
-    patient = min(1.0, limit.seconds / 2)
-    if diagnosis.waiting and not signs and all(s.quiet_s >= patient for s in diagnosis.waiting):
-        signs.append(f"{format_ranks(s.rank for s in diagnosis.waiting)} blocked waiting for it")
-    if all(s.row.cpu < IDLE_CPU for s in diagnosis.culprits):
+    min_wait_s = min(1.0, limit.seconds / 2)
+    if diagnosis.waiting and not signs and all(observed.quiet_s >= min_wait_s for observed in diagnosis.waiting):
+        signs.append(f"{format_ranks(observed.rank for observed in diagnosis.waiting)} blocked waiting for it")
+    if all(observed.row.cpu < IDLE_CPU for observed in diagnosis.culprits):
         signs.append("no CPU used since the last report")
-    if all(s.row.state == "D" for s in diagnosis.culprits):
+    if all(observed.row.state == "D" for observed in diagnosis.culprits):
         signs.append("in uninterruptible sleep (state D): a disk or network file system is not responding")
-    if all(RowFlag.GIL_HELD in s.row.flags for s in diagnosis.culprits):
+    if all(RowFlag.GIL_HELD in observed.row.flags for observed in diagnosis.culprits):
         signs.append("its interpreter is blocked: native code holds the GIL, so no Python thread can run")
     return signs
 
 
-def confidence_of(diagnosis: Diagnosis, seen: Sequence[ObservedRank], signs: Sequence[str], *, provable: bool) -> str:
+def confidence_of(
+    diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank], signs: Sequence[str], *, provable: bool
+) -> str:
     """Return the confidence that the suspects are the cause."""
     if provable:
         return PROVED
-    if diagnosis.kind == "inconclusive" or not signs or not all(s.recorded for s in seen):
+    if diagnosis.kind == "inconclusive" or not signs or not all(observed.recorded for observed in live_ranks):
         return UNSURE
     return LIKELY

@@ -123,7 +123,13 @@ class _Sample:
 
 
 class StragglerDetector:
-    """Samples the heartbeats of one attempt and tracks its stragglers."""
+    """Samples the heartbeats of one attempt and tracks its stragglers.
+
+    The coordinator calls `look` with the latest heartbeats. Every ten steps or more, that takes a sample of each rank's
+    own time, and replaces `now`, the list of current stragglers, with those of the recent samples. `findings` turns
+    them into warnings for the user, and `persistent` names the nodes that have been slow for long enough to be
+    replaced.
+    """
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=3 * SAMPLES)
@@ -132,7 +138,9 @@ class StragglerDetector:
         self.stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank, if known. Set by the caller."""
         self._since: dict[str, float] = {}
+        """Since when each node has had a straggler."""
         self._last_slow: dict[str, tuple[float, Straggler]] = {}
+        """When each straggler was last slow, until its finding is withdrawn."""
 
     def look(
         self,
@@ -147,46 +155,54 @@ class StragglerDetector:
         """
         if not self._take_sample(rows, accounts):
             return []
-        before = {(one.who, one.ranks) for one in self.now}
+
+        before = {(straggler.who, straggler.ranks) for straggler in self.now}
         self.now = [
-            replace(one, throttled=_describe_throttling(one.node, throttled(one.node))) for one in self._find(nodes)
+            replace(straggler, throttled=_describe_throttling(straggler.node, throttled(straggler.node)))
+            for straggler in self._find(nodes)
         ]
-        return [one for one in self.now if (one.who, one.ranks) not in before]
+        return [straggler for straggler in self.now if (straggler.who, straggler.ranks) not in before]
 
     def findings(self, now: float) -> list[Finding]:
         """Return the stragglers as findings, and withdraw those that have recovered. Call after every `look`."""
-        self._last_slow |= {one.who: (now, one) for one in self.now}
-        recovered = [one for at, one in self._last_slow.values() if now - at >= RECOVERED_S]
-        for one in recovered:
-            del self._last_slow[one.who]
-        return [*(one.to_finding(over=True) for one in recovered), *(one.to_finding() for one in self.now)]
+        self._last_slow |= {straggler.who: (now, straggler) for straggler in self.now}
+        recovered = [straggler for at, straggler in self._last_slow.values() if now - at >= RECOVERED_S]
+        for straggler in recovered:
+            del self._last_slow[straggler.who]
+        return [
+            *(straggler.to_finding(over=True) for straggler in recovered),
+            *(straggler.to_finding() for straggler in self.now),
+        ]
 
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
         """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
-        slow = [one for one in self.now if not one.stages]
-        self._since = {one.node: self._since.get(one.node, now) for one in slow}
-        return {one.node: one.text for one in slow if now - self._since[one.node] >= for_s}
+        slow = [straggler for straggler in self.now if not straggler.stages]
+        self._since = {straggler.node: self._since.get(straggler.node, now) for straggler in slow}
+        return {straggler.node: straggler.text for straggler in slow if now - self._since[straggler.node] >= for_s}
 
     def _take_sample(self, rows: Mapping[int, RankRow], accounts: Callable[[], Mapping[int, Account]]) -> bool:
         """Take a sample if every rank is far enough past the previous one, and return whether one was taken."""
-        if len(rows) < 2 or any(r.wait_share is None or RowFlag.STEPPING not in r.flags for r in rows.values()):
+        if len(rows) < 2 or any(row.wait_share is None or RowFlag.STEPPING not in row.flags for row in rows.values()):
             return False
+
         step = min(row.step for row in rows.values())
         last = self._samples[-1].step if self._samples else 0
         if step < last:
             self._samples.clear()
         elif step - last < STEPS // SAMPLES:
             return False
+
         before = self._accounts
         self._accounts = accounts()
         spent = {rank: account.since(before[rank]) for rank, account in self._accounts.items() if rank in before}
         if all(rank in spent and _is_comparable(spent[rank]) for rank in rows):
-            step_s = median(one.total_s / one.steps for one in spent.values())
+            step_s = median(account.total_s / account.steps for account in spent.values())
             idle = {rank: spent[rank].share(Part.RANKS, Part.EVAL, Part.SAVE, Part.ZRUN) for rank in rows}
         else:
             spent = {}
             step_s = median(row.step_s for row in rows.values())
             idle = {rank: row.wait_share or 0.0 for rank, row in rows.items()}
+
         own = {rank: step_s * (1.0 - share) for rank, share in idle.items()}
         self._samples.append(_Sample(step, own, step_s, spent))
         return True
@@ -195,21 +211,24 @@ class StragglerDetector:
         recent = self._recent()
         if len(recent) < SAMPLES:
             return []
+
         stages: dict[tuple[int, ...], list[int]] = {}
         for rank in sorted(recent[-1].own):
             stages.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
+
         slow: dict[int, Sequence[_Sample]] = {}
         for ranks in stages.values():
             peers = [sample.among(ranks) for sample in recent]
             slow |= dict.fromkeys(_find_slow(peers), peers)
-        found: list[Straggler] = []
+
+        stragglers: list[Straggler] = []
         for node in sorted({nodes.get(rank, "") for rank in slow}):
-            here = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
-            mine = [rank for rank in here if rank in slow]
-            whole = len(mine) == len(here) >= _MIN_RANKS_PER_SLOW_NODE
-            groups = [mine] if whole else [[rank] for rank in mine]
-            found += [_summarize(group, node, slow[group[0]]) for group in groups]
-        return found + _find_slow_stages(stages, nodes, recent)
+            node_ranks = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
+            slow_ranks = [rank for rank in node_ranks if rank in slow]
+            is_whole_node = len(slow_ranks) == len(node_ranks) >= _MIN_RANKS_PER_SLOW_NODE
+            groups = [slow_ranks] if is_whole_node else [[rank] for rank in slow_ranks]
+            stragglers += [_summarize(group, node, slow[group[0]]) for group in groups]
+        return stragglers + _find_slow_stages(stages, nodes, recent)
 
     def _recent(self) -> Sequence[_Sample]:
         """Return the latest samples that together span enough steps."""
@@ -224,9 +243,14 @@ def _find_slow(recent: Sequence[_Sample]) -> set[int]:
     """Return the ranks that are slower than the others in these samples."""
     if any(len(sample.own) < 2 for sample in recent):
         return set()
+
     # No rank can be slow without being above the median, and the exact test takes a pass over all ranks.
     usual = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
-    suspects = [rank for rank in recent[-1].own if 2 * sum(own.get(rank, 0.0) >= at for own, at in usual) > len(usual)]
+    suspects = [
+        rank
+        for rank in recent[-1].own
+        if 2 * sum(own.get(rank, 0.0) >= threshold for own, threshold in usual) > len(usual)
+    ]
     slow = {rank for rank in suspects if _is_slow(rank, recent)}
     return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
 
@@ -234,7 +258,7 @@ def _find_slow(recent: Sequence[_Sample]) -> set[int]:
 def _find_slow_stages(
     stages: Mapping[tuple[int, ...], Sequence[int]], nodes: Mapping[int, str], recent: Sequence[_Sample]
 ) -> list[Straggler]:
-    """`stages` has the ranks that run the same stages."""
+    """Return the pipeline stages that are slower than the others. `stages` has the ranks that run the same ones."""
     known = {indices: ranks for indices, ranks in stages.items() if indices}
     usual = [sample.by_stage(known.values()) for sample in recent]
     slow = _find_slow(usual)
@@ -247,7 +271,7 @@ def _find_slow_stages(
 
 def _is_slow(rank: int, recent: Sequence[_Sample]) -> bool:
     factors = [_slowdown((rank,), sample) for sample in recent]
-    return median(factors) >= MIN_SLOWDOWN and sum(f >= MIN_SLOWDOWN for f in factors) >= 0.8 * len(factors)
+    return median(factors) >= MIN_SLOWDOWN and sum(factor >= MIN_SLOWDOWN for factor in factors) >= 0.8 * len(factors)
 
 
 def _summarize(ranks: Sequence[int], node: str, recent: Sequence[_Sample]) -> Straggler:
@@ -271,6 +295,7 @@ def _slow_part(ranks: Sequence[int], recent: Sequence[_Sample]) -> tuple[str, fl
             own = _per_step(sample.spent[slowest])
             peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _PEERS) if rank not in ranks]
             extras += [{part: own[part] - median(peer[part] for peer in peers) for part in _PARTS}] if peers else []
+
     if not extras:
         return "", 0.0
     extra_s = {part: median(extra[part] for extra in extras) for part in _PARTS}

@@ -20,9 +20,11 @@ def check_collective_timeout(watchdog: Watchdog, limits: Sequence[Limit], patien
             f"process group a timeout "
             f"of {format_seconds(timeout_s)}, which fires first. Remove or raise the script's timeout"
         )
+
     late = [limit for limit in limits if _should_warn(watchdog, limit) and limit.seconds + patience_s >= timeout_s]
     if not late:
         return ""
+
     longest = max(late, key=lambda limit: limit.seconds)
     listed = "; ".join(f"{limit.name} {format_seconds(limit.seconds)} ({limit.source})" for limit in late)
     patience = "watchdog.patience" if watchdog.patience_s is not None else "watchdog.patience: auto"
@@ -40,51 +42,55 @@ def check_collective_timeout(watchdog: Watchdog, limits: Sequence[Limit], patien
 def check_job_timeouts(spec: JobSpec) -> list[str]:
     """Return warnings for the conflicts that are visible in the job file alone."""
     watchdog = spec.watchdog
-    found = []
+    warnings = []
+
     step = watchdog.step_s
     first = watchdog.first_step_s
     if step is not None and first is not None and step > first:
-        found.append(
+        warnings.append(
             f"watchdog.step ({format_seconds(step)}) is longer than watchdog.first_step "
             f"({format_seconds(first)}), which also "
             "includes compilation and allocation; set step <= first_step"
         )
+
     if step is not None and watchdog.min_step_s > step and watchdog.min_step_s != Watchdog().min_step_s:
-        found.append(
+        warnings.append(
             f"watchdog.min_step ({format_seconds(watchdog.min_step_s)}) has no effect when "
             f"watchdog.step ({format_seconds(step)}) "
             "is set; remove one of them"
         )
-    whole = spec.max_duration_s
-    if whole is not None:
-        stated = [(f"watchdog.{name}", s) for name, s in _explicit_timeouts(watchdog) if s >= whole]
-        found += [
-            f"{name} ({format_seconds(s)}) is never reached: max_duration ({format_seconds(whole)}) ends the job first"
+
+    total_s = spec.max_duration_s
+    if total_s is not None:
+        stated = [(f"watchdog.{name}", s) for name, s in _explicit_timeouts(watchdog) if s >= total_s]
+        warnings += [
+            f"{name} ({format_seconds(s)}) is never reached: max_duration ({format_seconds(total_s)}) ends the job first"
             for name, s in stated
         ]
+
     if spec.stop_grace_s > spec.preempt.grace_s and spec.stop_grace_s != JobSpec("", []).stop_grace_s:
-        found.append(
+        warnings.append(
             f"stop_grace ({format_seconds(spec.stop_grace_s)}) is longer than preempt.grace "
             f"({format_seconds(spec.preempt.grace_s)}): a save that needs more than preempt.grace is "
             f"lost at a preemption; "
             "set stop_grace <= preempt.grace"
         )
-    return found
+    return warnings
 
 
 def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
     """Return the timeouts that the job file sets to a value other than the default."""
-    usual = Watchdog()
+    defaults = Watchdog()
     named = {
-        "setup": (watchdog.setup_s, usual.setup_s),
-        "first_step": (watchdog.first_step_s, usual.first_step_s),
+        "setup": (watchdog.setup_s, defaults.setup_s),
+        "first_step": (watchdog.first_step_s, defaults.first_step_s),
         "step": (watchdog.step_s, None),
         "eval": (watchdog.eval_s, None),
-        "save": (watchdog.save_s, usual.save_s),
+        "save": (watchdog.save_s, defaults.save_s),
         "patience": (watchdog.patience_s, None),
     }
-    found = [(name, given) for name, (given, usually) in named.items() if given is not None and given != usually]
-    return found + [(f"phases.{name}", seconds) for name, seconds in watchdog.phases_s.items()]
+    timeouts = [(name, value) for name, (value, default) in named.items() if value is not None and value != default]
+    return timeouts + [(f"phases.{name}", seconds) for name, seconds in watchdog.phases_s.items()]
 
 
 def _should_warn(watchdog: Watchdog, limit: Limit) -> bool:

@@ -53,7 +53,12 @@ class Limit:
 
 
 class Limits:
-    """The timeouts of one attempt, updated as it runs."""
+    """The timeouts of one attempt, updated as it runs.
+
+    The hang detector records each step, phase and false alarm, and asks `of` for a phase's timeout. A value from the
+    job file comes first. Otherwise the timeout is a multiple of the longest recorded duration. Until the warm-up is
+    over, that comes from the previous attempt, which has passed it on through `learned`, or from the first steps.
+    """
 
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:
         before = learned or LearnedTimings()
@@ -91,46 +96,51 @@ class Limits:
 
     def of(self, phase: Phase, warm: bool = False, own: str = "") -> Limit:
         """Return a phase's timeout. `warm` means that the rank is in a warm-up step; `own` names a custom phase."""
-        given = self._given
+        watchdog = self._given
+
         match phase:
             case Phase.BOOT | Phase.SETUP:
-                return _configured_limit("setup", given.setup_s)
+                return _configured_limit("setup", watchdog.setup_s)
             case Phase.FIRST_STEP:
-                return _configured_limit("first_step", given.first_step_s)
+                return _configured_limit("first_step", watchdog.first_step_s)
             case Phase.STEP:
                 return self._step(warm)
             case Phase.SAVE | Phase.EVAL:
-                name, seconds = ("save", given.save_s) if phase is Phase.SAVE else ("eval", given.eval_s)
+                name, seconds = ("save", watchdog.save_s) if phase is Phase.SAVE else ("eval", watchdog.eval_s)
                 return self._other(phase, name) if seconds is None else _configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
                 why = "then a suspect, which is killed after 10 min without work"
-                return _configured_limit("exit", given.exit_s, EXIT_S, why)
+                return _configured_limit("exit", watchdog.exit_s, EXIT_S, why)
             case Phase.OWN:
-                if own in given.phases_s:
-                    return Limit(own, given.phases_s[own], "watchdog.phases")
+                if own in watchdog.phases_s:
+                    return Limit(own, watchdog.phases_s[own], "watchdog.phases")
                 return self._other(phase, own or "own phases", own)
 
     def table(self) -> list[Limit]:
         """Return all current timeouts, for display."""
-        rows = [self.of(p) for p in (Phase.SETUP, Phase.FIRST_STEP, Phase.STEP, Phase.EVAL, Phase.SAVE, Phase.EXIT)]
-        given = self._given.phases_s
-        own = sorted({name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*given, ""})
-        rows += [Limit(name, seconds, "watchdog.phases") for name, seconds in given.items()]
+        rows = [
+            self.of(phase) for phase in (Phase.SETUP, Phase.FIRST_STEP, Phase.STEP, Phase.EVAL, Phase.SAVE, Phase.EXIT)
+        ]
+        configured_s = self._given.phases_s
+        own = sorted({name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*configured_s, ""})
+        rows += [Limit(name, seconds, "watchdog.phases") for name, seconds in configured_s.items()]
         return rows + [self.of(Phase.OWN, own=name) for name in own] + [self.of(Phase.OWN)]
 
     def _recent_step(self) -> float:
         return max(self._steps, default=self._before_s)
 
     def _step(self, warm: bool) -> Limit:
-        given = self._given
-        if given.step_s is not None:
-            return Limit("step", given.step_s, "watchdog.step")
-        floor = max(given.min_step_s, self._pause_floor())
+        watchdog = self._given
+        if watchdog.step_s is not None:
+            return Limit("step", watchdog.step_s, "watchdog.step")
+
+        floor = max(watchdog.min_step_s, self._pause_floor())
         if warm or not self._steps:
             return self._early_step(floor, warm)
+
         slowest = self._recent_step()
         seconds = _scale_and_clamp(slowest, floor)
-        if seconds == given.min_step_s:
+        if seconds == watchdog.min_step_s:
             return Limit("step", seconds, f"watchdog.min_step; recent steps took at most {format_seconds(slowest)}")
         if seconds == floor:
             return Limit("step", seconds, "learned: the job has recovered from pauses of this length")
@@ -158,11 +168,14 @@ class Limits:
         return 1.25 * max(self._pauses) if len(self._pauses) > 1 else 0.0
 
     def _other(self, phase: Phase, name: str, own: str = "") -> Limit:
-        seen = self._phases.get(_key(phase, own))
-        if seen is None:
+        """Return the learned timeout of a phase other than a step."""
+        longest_s = self._phases.get(_key(phase, own))
+        if longest_s is None:
             return Limit(name, UNSEEN_S, "auto: not seen yet in this job")
         return Limit(
-            name, max(PHASE_FLOOR_S, FACTOR * seen), f"learned: {FACTOR:g} x the longest of {format_seconds(seen)}"
+            name,
+            max(PHASE_FLOOR_S, FACTOR * longest_s),
+            f"learned: {FACTOR:g} x the longest of {format_seconds(longest_s)}",
         )
 
 

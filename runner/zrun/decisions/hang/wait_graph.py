@@ -60,6 +60,7 @@ class _WaitGraph:
     """
 
     inside: Mapping[int, GroupPosition]
+    """The collective that each waiting rank is in."""
     place: Mapping[int, "_Position"]
     """The position of each rank that is inside a collective."""
     behind: Mapping["_Position", tuple[int, ...]]
@@ -70,16 +71,16 @@ class _WaitGraph:
 
     def reached(self, start: "_Position") -> frozenset[int]:
         """Return all ranks that this position waits for, directly or transitively."""
-        found: set[int] = set()
+        ranks: set[int] = set()
         known = {start}
         ahead = [start]
         while ahead:
-            fresh = set(self.behind[ahead.pop()]) - found
-            found |= fresh
-            further = {self.place[rank] for rank in fresh if rank in self.place} - known
+            new_ranks = set(self.behind[ahead.pop()]) - ranks
+            ranks |= new_ranks
+            further = {self.place[rank] for rank in new_ranks if rank in self.place} - known
             known |= further
             ahead += further
-        return frozenset(found)
+        return frozenset(ranks)
 
 
 _Position = tuple[int, int]
@@ -92,13 +93,16 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     inside = waits.inside
     if not inside:
         return _find_overtaken(standings)
+
     reached = {place: waits.reached(place) for place in waits.behind}
+    # The chains of waits end at the ranks that wait for nobody.
     ends = sorted({rank for ranks in reached.values() for rank in ranks if not waits.awaited_by(rank)})
     outside = tuple(rank for rank in ends if rank not in inside)
     mismatch = _prove_mismatch(standings)
     # A rank that has yet to arrive may be saving, so the proof waits for it.
     if mismatch is not None and set(outside) <= set(mismatch.culprits):
         return mismatch
+
     if not any(waits.behind.values()):
         stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
         return _find_contradiction(inside, standings) or stall
@@ -106,20 +110,26 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
         return WaitCause("not-arrived", outside, _describe_waits(outside, waits))
     if cycle := _find_cycles(waits, reached):
         certain = all(inside[rank].blocking for rank in cycle)
-        sides = _one_of_each(_group_by({rank: inside[rank] for rank in cycle}, lambda s: str(s.group)))
+        sides = _one_of_each(_group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group)))
         return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain, sides)
     return WaitCause("behind", tuple(ends), _describe_waits(tuple(ends), waits))
 
 
 def _build_graph(standings: Standings) -> _WaitGraph:
-    inside = {rank: here for rank, at in sorted(standings.items()) if (here := _waits_in(at)) is not None}
-    place = {rank: (here.group, here.sequence) for rank, here in inside.items()}
+    inside = {
+        rank: position
+        for rank, positions in sorted(standings.items())
+        if (position := _waits_in(positions)) is not None
+    }
+    place = {rank: (position.group, position.sequence) for rank, position in inside.items()}
+
     members: dict[int, list[tuple[int, int]]] = {}
-    for rank, at in sorted(standings.items()):
-        for here in at:
-            members.setdefault(here.group, []).append((rank, here.sequence))
+    for rank, positions in sorted(standings.items()):
+        for position in positions:
+            members.setdefault(position.group, []).append((rank, position.sequence))
+
     behind = {
-        (group, sequence): tuple(rank for rank, at in members.get(group, ()) if at < sequence)
+        (group, sequence): tuple(rank for rank, reached in members.get(group, ()) if reached < sequence)
         for group, sequence in sorted(set(place.values()))
     }
     return _WaitGraph(inside, place, behind)
@@ -129,53 +139,67 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
     """Detect ranks that are still inside a collective that other ranks have completed."""
     involved: set[int] = set()
     because = []
-    for group, sequence, op in sorted({(s.group, s.sequence, s.op) for s in inside.values()}):
-        gone = [
+    for group, sequence, op in sorted(
+        {(position.group, position.sequence, position.op) for position in inside.values()}
+    ):
+        ranks_past = [
             other
-            for other, at in sorted(standings.items())
-            if other not in inside and any(s.group == group and s.sequence >= sequence for s in at)
+            for other, positions in sorted(standings.items())
+            if other not in inside
+            and any(position.group == group and position.sequence >= sequence for position in positions)
         ]
-        if gone:
-            still = [other for other, s in inside.items() if (s.group, s.sequence) == (group, sequence)]
-            involved |= {*gone, *still}
-            left = f"{format_ranks(still)} still in {op} #{sequence}, which {format_ranks(gone)} left"
+        if ranks_past:
+            ranks_inside = [
+                other for other, position in inside.items() if (position.group, position.sequence) == (group, sequence)
+            ]
+            involved |= {*ranks_past, *ranks_inside}
+            left = f"{format_ranks(ranks_inside)} still in {op} #{sequence}, which {format_ranks(ranks_past)} left"
             because.append(f"{left}: the evidence is inconsistent")
     return WaitCause("inconclusive", tuple(sorted(involved)), tuple(because)) if involved else None
 
 
 def _find_overtaken(standings: Standings) -> WaitCause | None:
     """Report overtaken collectives. Whether a rank has come back to wait for one cannot be seen."""
-    pending = {rank: here.oldest for rank, at in standings.items() for here in at if here.oldest is not None}
+    pending = {
+        rank: position.oldest
+        for rank, positions in standings.items()
+        for position in positions
+        if position.oldest is not None
+    }
     if not pending:
         return None
-    places = _group_by(pending, lambda s: f"left {s.op} #{s.sequence} pending")
+    places = _group_by(pending, lambda position: f"left {position.op} #{position.sequence} pending")
     return WaitCause("inconclusive", tuple(sorted(standings)), (_format_groups(places),))
 
 
-def _waits_in(at: Sequence[GroupPosition]) -> GroupPosition | None:
+def _waits_in(positions: Sequence[GroupPosition]) -> GroupPosition | None:
     """Return the oldest unfinished collective of the group that the rank has entered last."""
-    active = [here for here in at if here.inside and here.op not in POINT_TO_POINT]
+    active = [position for position in positions if position.inside and position.op not in POINT_TO_POINT]
     return active[-1].first_unfinished if active else None
 
 
 def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
     groups: dict[int, dict[int, GroupPosition]] = {}
-    for rank, at in sorted(standings.items()):
-        for here in at:
-            groups.setdefault(here.group, {})[rank] = here
+    for rank, positions in sorted(standings.items()):
+        for position in positions:
+            groups.setdefault(position.group, {})[rank] = position
     return [members for _, members in sorted(groups.items())]
 
 
 def _prove_mismatch(standings: Standings) -> WaitCause | None:
     """Find unfinished collectives that differ, at a position that all members of the group have reached."""
     for members in _by_group(standings):
-        reached = min(here.sequence for here in members.values())
-        oldest = {rank: here.first_unfinished for rank, here in members.items() if here.inside or here.oldest}
-        newest = {rank: here for rank, here in members.items() if here.inside}
+        reached = min(position.sequence for position in members.values())
+        oldest = {
+            rank: position.first_unfinished for rank, position in members.items() if position.inside or position.oldest
+        }
+        newest = {rank: position for rank, position in members.items() if position.inside}
         for pending in (oldest, newest):
-            mismatch = find_mismatch({rank: here for rank, here in pending.items() if here.sequence <= reached})
+            mismatch = find_mismatch(
+                {rank: position for rank, position in pending.items() if position.sequence <= reached}
+            )
             parties = [members[rank] for rank in mismatch.culprits] if mismatch is not None else []
-            is_awaited = any(here.blocking for here in parties) or all(here.inside for here in parties)
+            is_awaited = any(position.blocking for position in parties) or all(position.inside for position in parties)
             if parties and is_awaited:
                 return mismatch
     return None
@@ -190,7 +214,7 @@ def describe_mismatch(standings: Standings) -> tuple[str, ...]:
 def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
     """Return the collective of each rank in that mismatch, or nothing."""
     for members in _by_group(standings):
-        oldest = {rank: here.first_unfinished for rank, here in members.items()}
+        oldest = {rank: position.first_unfinished for rank, position in members.items()}
         for positions in (oldest, members):
             if cause := find_mismatch(positions):
                 return {rank: positions[rank] for rank in cause.culprits}
@@ -199,32 +223,33 @@ def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
 
 def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
     """Return the ranks in cycles that wait for no rank outside the cycle."""
-    found: set[int] = set()
+    cycle_ranks: set[int] = set()
     for ranks in set(reached.values()):
         if ranks and all(rank in waits.place and reached[waits.place[rank]] == ranks for rank in ranks):
-            found |= ranks
-    return tuple(sorted(found))
+            cycle_ranks |= ranks
+    return tuple(sorted(cycle_ranks))
 
 
 def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
     """Detect different operations or sizes at the same position of one group."""
     positions: dict[int, dict[int, GroupPosition]] = {}
-    for rank, here in members.items():
-        if here.op not in POINT_TO_POINT:
-            positions.setdefault(here.sequence, {})[rank] = here
-    for sequence, at in sorted(positions.items()):
-        kinds = _group_by(at, lambda s: s.op)
-        sizes = _group_by(at, lambda s: f"{s.bytes} bytes")
+    for rank, position in members.items():
+        if position.op not in POINT_TO_POINT:
+            positions.setdefault(position.sequence, {})[rank] = position
+
+    for sequence, at_sequence in sorted(positions.items()):
+        kinds = _group_by(at_sequence, lambda position: position.op)
+        sizes = _group_by(at_sequence, lambda position: f"{position.bytes} bytes")
         if len(kinds) > 1:
             parties = kinds
-            what = "different collectives"
+            difference = "different collectives"
         elif len(sizes) > 1 and (op := next(iter(kinds))) in _SAME_SIZE:
             parties = sizes
-            what = f"different sizes in {op} #{sequence}"
+            difference = f"different sizes in {op} #{sequence}"
         else:
             continue
-        because = (f"{what}: {_format_groups(parties)}",)
-        return WaitCause("mismatched", tuple(sorted(at)), because, certain=True, sides=_one_of_each(parties))
+        because = (f"{difference}: {_format_groups(parties)}",)
+        return WaitCause("mismatched", tuple(sorted(at_sequence)), because, certain=True, sides=_one_of_each(parties))
     return None
 
 
@@ -232,15 +257,15 @@ def _one_of_each(parties: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
     return tuple(ranks[0] for ranks in parties.values())[:_MAX_SIDES]
 
 
-def _group_by(at: Mapping[int, GroupPosition], key: Callable[[GroupPosition], str]) -> dict[str, list[int]]:
-    found: dict[str, list[int]] = {}
-    for rank, here in sorted(at.items()):
-        found.setdefault(key(here), []).append(rank)
-    return found
+def _group_by(positions: Mapping[int, GroupPosition], key: Callable[[GroupPosition], str]) -> dict[str, list[int]]:
+    ranks_by_label: dict[str, list[int]] = {}
+    for rank, position in sorted(positions.items()):
+        ranks_by_label.setdefault(key(position), []).append(rank)
+    return ranks_by_label
 
 
-def _format_groups(found: Mapping[str, Sequence[int]]) -> str:
-    return "; ".join(f"{format_ranks(ranks)} {what}" for what, ranks in found.items())
+def _format_groups(ranks_by_label: Mapping[str, Sequence[int]]) -> str:
+    return "; ".join(f"{format_ranks(ranks)} {label}" for label, ranks in ranks_by_label.items())
 
 
 def _describe_waits(culprits: Sequence[int], waits: _WaitGraph) -> tuple[str, ...]:
@@ -249,7 +274,7 @@ def _describe_waits(culprits: Sequence[int], waits: _WaitGraph) -> tuple[str, ..
     blocked = dict[str, set[int]]()
     for place, ranks in waits.behind.items():
         if named & set(ranks):
-            for rank in (rank for rank, at in waits.place.items() if at == place):
+            for rank in (rank for rank, rank_place in waits.place.items() if rank_place == place):
                 blocked.setdefault(f"{waits.inside[rank].op} #{place[1]}", set()).add(rank)
     return tuple(f"{format_ranks(ranks)} blocked in {where}" for where, ranks in blocked.items())
 

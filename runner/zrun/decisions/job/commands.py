@@ -33,9 +33,11 @@ GUARD_S: Final = 5.0
 
 
 def handle_command(context: EventContext, command: Command) -> None:
+    """Carry out a user's or a scheduler's request, or record why it is ignored."""
     who = f" by {command.who}" if command.who else ""
     spec = context.spec
     signal = str(command.options.get("signal") or "TERM")
+
     match command.what:
         case "stop":
             _request_stop(
@@ -77,6 +79,7 @@ def handle_time_limit(context: EventContext) -> None:
 
 
 def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
+    """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
     hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
@@ -113,6 +116,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         return
     if job.stage in LEAVING and not (term_seen and _has_no_node_to_restart_on(job)):
         return
+
     detail = f": {node.leaving_why}" if node.leaving_why else ""
     if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
         preempt(context, None, f"external SIGTERM received on {node.name}{detail}")
@@ -181,6 +185,7 @@ def _cancel_fault_timers(context: EventContext) -> None:
 
 
 def _request_stop(context: EventContext, request: PendingStop) -> None:
+    """Begin a stop, or merge it with the one in progress. end.py completes it once the workers have exited."""
     job = context.job
     if job.over:
         context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
@@ -192,6 +197,7 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.stage not in ACTIVE_STAGES:
         _stop_immediately(context, request)
         return
+
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
         _merge_stop_requests(context, job.pending_stop, request)
         return
@@ -199,9 +205,11 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
         job.pending_stop is not None and job.pending_stop.how is End.KILL
     ):
         request = request.as_kill()
+
     job.pending_stop = request
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
+
     held = ""
     may_save = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
     if request.hold_s >= 1 and not may_save:
@@ -212,7 +220,7 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
 def _stop_immediately(context: EventContext, request: PendingStop) -> None:
     job = context.job
     job.timed_out = request.timed_out
-    newest = max((c.step for c in job.checkpoints), default=None)
+    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
     detail = "some processes could not be killed" if job.stuck else "no process was alive"
     detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
@@ -228,6 +236,7 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
+
     hold_s = min(old.hold_s, new.hold_s)
     context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal, hold_s)
     context.set_timer(STOP, within + GUARD_S)
@@ -257,10 +266,12 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
     job = context.job
     before = context.spec
+    # Unlike `or`, `|` runs both.
     changed = _update_spec(context, command) | roll_back(context, command)
     if not job.over and not changed:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
+
     begin_from = _resume_from(context.spec, before, command)
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
     if begin_from or job.over:
@@ -268,6 +279,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
         job.resume, job.launched_after = begin_from or job.resume, job.attempt
     if begin_from and begin_from != "auto":  # steps repeated from that checkpoint count as progress
         job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
+
     for node in job.nodes.values():
         node.unfit = node.excluded = ""
     if job.stage in TRAINING:
@@ -282,11 +294,13 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
 
 
 def _update_spec(context: EventContext, command: Command) -> bool:
+    """Adopt the job file that came with a resume, and return whether it differs."""
     requested = command.options.get("spec")
     spec = spec_from_dict(requested) if isinstance(requested, dict) else context.spec
     before = context.spec
     if spec == before:
         return False
+
     old = spec_to_dict(before)
     new = spec_to_dict(spec)
     context.job.spec = spec

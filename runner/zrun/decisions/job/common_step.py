@@ -39,21 +39,28 @@ def _next_sequence(current: AttemptRecord) -> int:
     return current.common_asked
 
 
-def _advance(job: Job, current: AttemptRecord, ask: CommonStep, heard: str) -> CommonStep:
-    """All answers are read for a new proposal and after the last one. In between, only that of `heard` is news."""
+def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, heard: str) -> CommonStep:
+    """Return the proposal after the nodes' answers: a later one, a confirmed one, or the same.
+
+    The first proposal has step 0, and only asks for each node's earliest step. To keep a round of reports linear, all
+    answers are read only for a new proposal and after the last one. In between, only that of the node `heard` is read.
+    """
 
     def answer_of(node: Member) -> CommonAnswer | None:
         answer = node.common if node.attempt == current.number else None
-        return answer if answer is not None and answer.sequence == ask.sequence else None
+        return answer if answer is not None and answer.sequence == proposal.sequence else None
 
-    everybody = all_members(job, "answered", lambda node: answer_of(node) is not None)
+    all_answered = all_members(job, "answered", lambda node: answer_of(node) is not None)
     news = [job.nodes[heard]] if current.assignment_of(heard) else []
-    nodes = members(job) if everybody or current.common_read != ask.sequence else news
-    current.common_read = ask.sequence
-    late = [answer for answer in map(answer_of, nodes) if answer is not None and not answer.agreed]
-    if late and (ask.step or everybody):
-        step = max(answer.step for answer in late)
-        return CommonStep(_next_sequence(current), max(step, ask.step + 1), raised=ask.raised + bool(ask.step))
-    if everybody:
-        return CommonStep(ask.sequence, ask.step, confirmed=True, raised=ask.raised)
-    return ask
+    nodes = members(job) if all_answered or current.common_read != proposal.sequence else news
+    current.common_read = proposal.sequence
+
+    objections = [answer for answer in map(answer_of, nodes) if answer is not None and not answer.agreed]
+    if objections and (proposal.step or all_answered):
+        step = max(answer.step for answer in objections)
+        return CommonStep(
+            _next_sequence(current), max(step, proposal.step + 1), raised=proposal.raised + bool(proposal.step)
+        )
+    if all_answered:
+        return CommonStep(proposal.sequence, proposal.step, confirmed=True, raised=proposal.raised)
+    return proposal

@@ -11,7 +11,11 @@ from zrun.spec.job import JobSpec
 
 
 class EventContext:
-    """The handling of one event. `now` is machine time in seconds, and `number` is the event's journal number."""
+    """The handling of one event. `now` is machine time in seconds, and `number` is the event's journal number.
+
+    `JobMachine.handle` creates one for each event, and passes it to every handler. The methods change the job at once.
+    Anything outside the job, such as a file or a log line, is added to `actions` for the coordinator to do afterwards.
+    """
 
     def __init__(self, job: Job, number: int, now: float, history: deque[str]) -> None:
         self.job = job
@@ -46,6 +50,7 @@ class EventContext:
         self.job.reason = reason
 
     def record(self, what: str, /, **fields: Any) -> None:
+        """Have a line added to the job's events.jsonl."""
         self.actions.append(RecordEvent(what, fields, self.number))
 
     def set_timer_at(self, name: str, at: float) -> None:

@@ -53,10 +53,12 @@ def advance_ending(context: EventContext) -> None:
     incident = job.open_incident
     if attempt is None or incident is None:
         return
-    up = describe_active_nodes(job)
-    if up:
-        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(up)} to exit")
+
+    active_nodes = describe_active_nodes(job)
+    if active_nodes:
+        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(active_nodes)} to exit")
         return
+
     if unhealthy_members(job):  # a health report may have arrived after the last failure
         update_verdict(context)
     _close_attempt(context, attempt, "fault", incident)
@@ -75,25 +77,33 @@ def advance_stopping(context: EventContext) -> None:
         return
     if not all_down(job):
         return
+
     incident = job.open_incident
-    own = incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
+    own_incident = (
+        incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
+    )
     if (risk := attempt.fatal_risk) is not None:
-        _close_attempt(context, attempt, "fault", own)
+        _close_attempt(context, attempt, "fault", own_incident)
         why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
         conclude(context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"))
         return
+
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
-    _close_attempt(context, attempt, outcome, own)
+    _close_attempt(context, attempt, outcome, own_incident)
+
     remarks = []
-    given_up = [node.name for node in members(job) if node.silent]
-    if given_up:
-        remarks.append(f"{', '.join(given_up)} did not answer, so its workers may still be alive")
-    if own is not None and own.verdict is not None:  # a node's announced departure is the request, or part of it
-        remarks.append(f"meanwhile {own.headline}")
+    silent_nodes = [node.name for node in members(job) if node.silent]
+    if silent_nodes:
+        remarks.append(f"{', '.join(silent_nodes)} did not answer, so its workers may still be alive")
+    if (
+        own_incident is not None and own_incident.verdict is not None
+    ):  # a node's announced departure is the request, or part of it
+        remarks.append(f"meanwhile {own_incident.headline}")
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
     conclusion = Conclusion(stage, request.why, _describe_final_save(context, attempt), tuple(remarks))
+
     if job.stage is Stage.RENEWING:
-        if own is None:
+        if own_incident is None:
             context.close_incident("restart requested")
         context.transition(Stage.RETRYING, conclusion.reason())
         return
@@ -115,10 +125,12 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
 
 
 def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
+    """Record a restart decision, apply it to the budgets, the data and the nodes, and then restart or fail."""
     job = context.job
     verdict = incident.verdict
     if verdict is None:
         return
+
     incident.decision, incident.hint = decision.reason, decision.hint
     incident.waited = decision.waits
     incident.first_incident = decision.first_incident
@@ -126,6 +138,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         _clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
     if not decision.restart and (not decision.hint or context.spec.observe):
         incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
+
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
     if decision.restart:
@@ -133,6 +146,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     charge(job, attempt, verdict, decision)
     for node in decision.exclude:
         exclude(context, node, f"incident {incident.number} ({incident.fault})")
+
     job.step_before_lifted = step_before_lifted(job, decision.lift)
     for batch in decision.lift:
         job.quarantined.remove(batch)
@@ -149,13 +163,16 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
             if description := _describe_skip(entry, verdict.failure):
                 job.skipped_data[entry] = description
             context.record("quarantined", batch=entry, rank=verdict.rank)
+
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
     for node in decision.unfit:
         job.nodes[node].unfit = incident.headline
         context.actions.append(RecordNodeFault(node, incident.headline, context.number))
+
     context.record("decision", incident=incident.number, restart=decision.restart, reason=decision.reason)
     context.update_incident(incident)
+
     if not decision.restart:
         conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
         return
@@ -205,14 +222,15 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
 def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     """Describe the checkpoint that a later launch will resume from."""
     job = context.job
-    stops = [m.stopped_at for m in members(job) if m.attempt == attempt.number and m.stopped_at is not None]
-    late = [m.name for m in members(job) if m.attempt != attempt.number or m.stopped_at is None]
-    failed = [f for f in job.save_failures if f["attempt"] == attempt.number]
-    if stops and not late and not any(f["step"] >= min(stops) for f in failed):
+    stops = [node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None]
+    late = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
+    failed_saves = [failure for failure in job.save_failures if failure["attempt"] == attempt.number]
+    if stops and not late and not any(failure["step"] >= min(stops) for failure in failed_saves):
         return f"all ranks stopped after step {min(stops)} and saved it"
+
     last = describe_saves(job)
-    if failed:
-        return f"the last save failed ({failed[-1]['error']}), {last}"
+    if failed_saves:
+        return f"the last save failed ({failed_saves[-1]['error']}), {last}"
     if stops:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
     was_expected = attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused

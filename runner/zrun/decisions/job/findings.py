@@ -1,4 +1,7 @@
-"""Keeps a job's findings, for its views and notifications."""
+"""Keeps a job's findings, for its views and notifications.
+
+A finding is a detector's warning of slowness or of a leak. It changes no decision.
+"""
 
 from dataclasses import replace
 from typing import Final

@@ -16,11 +16,15 @@ MAX_BAD_LOSSES: Final = 20
 
 
 def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
-    """Nothing is decided: the script may recover by itself, and only the user knows what to change."""
+    """Record a new bad loss, or update the latest one with how the loss has developed since.
+
+    Nothing is decided: the script may recover by itself, and only the user knows what to change.
+    """
     job = context.job
     loss = event.loss
     if is_rolled_back(job, event.attempt, loss.step):
         return
+
     if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
@@ -38,6 +42,7 @@ def roll_back(context: EventContext, command: Command) -> bool:
     skip = command.options.get("skip")
     if not isinstance(step, int) or step < 0:
         return False
+
     added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
     job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *added]))
     _return_to(context, step, skipped=len(added))
@@ -56,6 +61,7 @@ def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
 
 
 def _return_to(context: EventContext, step: int, *, skipped: int) -> None:
+    """Have the next attempt resume from `step`, and forget the saves and bad losses after it."""
     job = context.job
     job.rollback_step, job.resume, job.launched_after = step, "auto", job.attempt
     job.best_step, job.script_save = step, None  # the repeated steps count as progress
@@ -74,6 +80,7 @@ def check_rollback(job: Job, event: AttemptStarted) -> str:
     current = job.current
     if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
         return ""
+
     resumed = event.resumed_step or 0
     if resumed == current.rollback_step or (resumed < current.rollback_step and event.skipped):
         return ""

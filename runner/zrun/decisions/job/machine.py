@@ -110,14 +110,17 @@ def grow(context: EventContext, step: int) -> None:
         return
     if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
         return
-    more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.assignments)]
-    if more:
-        count = len(current.assignments) + len(more)
-        context.record("grows", attempt=current.number, step=step, nodes=more)
+
+    new_nodes = find_available_nodes(job.nodes.values(), spec, current.nodes)[
+        : spec.nodes_max - len(current.assignments)
+    ]
+    if new_nodes:
+        count = len(current.assignments) + len(new_nodes)
+        context.record("grows", attempt=current.number, step=step, nodes=new_nodes)
         restart_gracefully(
             context,
             spec.stop_grace_s,
-            f"{', '.join(more)} available: growing from {len(current.assignments)} to {count} nodes",
+            f"{', '.join(new_nodes)} available: growing from {len(current.assignments)} to {count} nodes",
         )
 
 
@@ -147,16 +150,18 @@ class JobMachine:
         self._history.append(f"{number} at {now:.3f} s, {job.stage}: {event}")
         context = EventContext(job, number, now, self._history)
         before = (job.state, job.reason)
+
         if job.spec is not None or isinstance(event, Submitted):
-            course = (job.stage, job.attempt)
+            stage_and_attempt = (job.stage, job.attempt)
             heard = _dispatch(context, event)
             routine = nodes.is_member(job, heard) and job.due > now
             _fire_timers(context)
             _advance(context)
-            if not routine or (job.stage, job.attempt) != course:  # a member's report alone changes no spare
+            if not routine or (job.stage, job.attempt) != stage_and_attempt:  # a member's report alone changes no spare
                 _update_spares(job)
             negotiate_common_step(job, heard)
             self._desired_state_key = send_desired_states(context, heard, self._desired_state_key)
+
         if (job.state, job.reason) != before:
             context.actions.append(PublishState(job.state, job.reason, number))
         return context.actions
@@ -169,6 +174,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             _handle_submitted(context, event)
         case NodeHeard():
             return _handle_report(context, event)
+
         case NodeGone():
             nodes.handle_disconnect(context, event)
         case NodeSilent():
@@ -176,6 +182,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
                 faults.handle_node_lost(context, context.job.nodes[event.node])
         case LeasesExtended():
             faults.handle_leases_extended(context, event)
+
         case RankEnded():
             faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
         case AttemptStarted():
@@ -184,6 +191,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
                 commands.abort(context, why)
         case ProgressVerified():
             progress.handle_progress(context, event)
+
         case CheckpointCommitted():
             progress.handle_checkpoint(context, event)
             if event.attempt == context.job.attempt:
@@ -196,6 +204,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             progress.handle_pruned(context, event)
         case SaveFailed():
             progress.handle_save_failed(context, event)
+
         case ProtectionReported():
             risks.handle_protection(context, event)
         case RiskReported():
@@ -204,12 +213,14 @@ def _dispatch(context: EventContext, event: Event) -> str:
             losses.handle_bad_loss(context, event)
         case FindingReported():
             handle_finding(context, event)
+
         case Suspected():
             (commands if context.job.stage in LEAVING else faults).handle_suspicion(context, event)
         case RollCalled():
             faults.handle_roll_call(context, event)
         case Suspended():
             start.handle_suspension(context, event)
+
         case Command():
             commands.handle_command(context, event)
         case DurationOver():
@@ -217,6 +228,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case CoordinatorStarted():
             context.job.policy = max(context.job.policy, event.policy)
             nodes.handle_coordinator_started(context, event)
+
         case NodesChecked(incident=0):
             node_faults.handle_start_checked(context, event)
         case NodesChecked():
@@ -227,6 +239,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             drain.handle_stragglers(context, event)
         case NodeCleared():
             exclusion.readmit(context, event.node, f"cleared by {event.who}")
+
         case Waits():
             context.job.waits = event.why
         case TimerFired() | JoinAllowed() | NodeJoined() | NodeStruck():
@@ -239,6 +252,7 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
     if job.spec is not None:
         context.record("submitted-again", job=event.job)
         return
+
     job.spec, job.run_dir, job.fresh = spec_from_dict(event.spec), event.run_dir, event.fresh
     job.shared, job.policy = event.shared, event.policy
     job.resume = job.spec.checkpoint.resume
@@ -272,6 +286,7 @@ def _fire_timers(context: EventContext) -> None:
 
 
 def _handle_timer(context: EventContext, name: str) -> None:
+    """Act on a timer that has fired. Others, such as the backoff, only hold `_advance` back while they are set."""
     if name == nodes.RECONNECT:
         nodes.end_reconnect_grace(context)
         for node in nodes.members(context.job):
@@ -298,6 +313,7 @@ def _advance(context: EventContext) -> None:
     stage = None
     while stage is not context.job.stage:
         stage = context.job.stage
+
         match stage:
             case Stage.WAITING | Stage.RETRYING:
                 persist.take_result(context)

@@ -37,13 +37,13 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
     """
     job = context.job
     key = desired_state_key(context.job)
-    concerned = list(job.nodes.values()) if key != last else [job.nodes[heard]] if heard else []
-    for node in concerned:
+    nodes_to_check = list(job.nodes.values()) if key != last else [job.nodes[heard]] if heard else []
+    for node in nodes_to_check:
         order = derive_desired_state(job, node)
         if order is None:
             continue
-        sent = node.order if node.order_boot == node.boot else None
-        if sent is None or _differs(sent, order) or (node.name == heard and disagrees(node, order)):
+        last_order = node.order if node.order_boot == node.boot else None
+        if last_order is None or _differs(last_order, order) or (node.name == heard and disagrees(node, order)):
             order = _with_event_number(order, context.number)
             node.order, node.order_boot = order, node.boot
             context.actions.append(SendDesiredState(node.name, node.boot, order, context.number))
@@ -52,19 +52,20 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
 
 def desired_state_key(job: Job) -> DesiredStateKey:
     """Return everything that a node's desired state depends on, apart from the node itself."""
-    now = job.current
-    attempt = now and (
-        now.number,
-        now.assignments,
-        now.cause,
-        now.resume,
-        now.fresh,
-        now.quarantined,
-        now.setup_done,
-        now.warm,
-        now.master_port,
-        now.common,
+    current = job.current
+    attempt = current and (
+        current.number,
+        current.assignments,
+        current.cause,
+        current.resume,
+        current.fresh,
+        current.quarantined,
+        current.setup_done,
+        current.warm,
+        current.master_port,
+        current.common,
     )
+
     requests = (
         job.save,
         job.persist_requests,
@@ -81,6 +82,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
     order = _derive_work(job, node)
     is_ending = job.stage in {Stage.STOPPING, Stage.PERSISTING}
+    # A departing node is asked to stay, because it may still have to write its snapshot (persist.py).
     stay = is_ending and node.leaving_in_s is not None and job.policy >= Policy.V7
     if order is None or order.stay == stay:
         return order
@@ -88,6 +90,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
 
 
 def _derive_work(job: Job, node: Member) -> JobOrder | None:
+    """Return what the node should do: run the attempt, end it, write a snapshot, stay idle or leave the job."""
     current = job.current
     if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
         return JobOrder(attempt=job.attempt, why=job.reason)
@@ -95,6 +98,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         return JobOrder(release=True, why=job.reason)
     if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
         return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
+
     if job.over:
         involved = node.order is not None or node.attempt > 0
         succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
@@ -102,6 +106,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         return release if involved else None
     if is_writer(job, node):
         return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
+
     assignment = current.assignment_of(node.name)
     if assignment is None or job.stage not in ACTIVE_STAGES:
         return _idle_state(job, node)
@@ -125,16 +130,18 @@ def disagrees(node: Member, order: JobOrder) -> bool:
 
 
 def _idle_state(job: Job, node: Member) -> JobOrder | None:
-    sent = node.order if node.order_boot == node.boot else None
+    """Return the order for a node without work: kill what is left of an old attempt, stand by, or do nothing."""
+    last_order = node.order if node.order_boot == node.boot else None
     if node.doing not in {Doing.IDLE, Doing.FINISHED} and node.attempt > 0:
-        if sent is not None and sent.ending is not None and sent.attempt == node.attempt:
-            return sent
+        if last_order is not None and last_order.ending is not None and last_order.attempt == node.attempt:
+            return last_order
         why = f"attempt {node.attempt} is over"
         return JobOrder(ending=Ending(End.KILL, KILL_S, why), attempt=node.attempt, why=why)
+
     if node.name in _standby_nodes(job):
         return JobOrder(attempt=job.attempt, spare=_build_spare_plan(job, node), why="standing by as a spare")
-    if sent is None or sent.ending is not None or sent.release:
-        return sent
+    if last_order is None or last_order.ending is not None or last_order.release:
+        return last_order
     return JobOrder(attempt=job.attempt, why=job.reason)
 
 
@@ -191,6 +198,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
     spec = job.spec
     if spec is None:
         raise AssertionError("cannot build a launch plan without a job spec")
+
     head = current.assignments[0]
     strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node])
     return LaunchPlan(
@@ -219,14 +227,16 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
 
 
 def _ending(job: Job) -> Ending:
+    """Return how the ranks end: as a stop requests, as under torchrun if zrun only observes, or else by a kill."""
     incident = job.open_incident
     if (stop := job.pending_stop) is not None:
         node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
         signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
         return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
+
     if job.spec is not None and job.spec.observe and incident is not None:
-        given = job.spec.stop_grace_s != STOP_GRACE_S
-        return Ending(End.TERM, job.spec.stop_grace_s if given else TORCHRUN_GRACE_S, incident.headline)
+        is_explicit = job.spec.stop_grace_s != STOP_GRACE_S
+        return Ending(End.TERM, job.spec.stop_grace_s if is_explicit else TORCHRUN_GRACE_S, incident.headline)
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
     )

@@ -38,6 +38,7 @@ def record_progress(context: EventContext, step: int) -> None:
     job = context.job
     if step <= job.best_step or is_rolled_back(job, job.attempt, step):
         return
+
     job.best_step = step
     check_failure_stayed(context)
     spent = job.spent
@@ -50,13 +51,16 @@ def record_progress(context: EventContext, step: int) -> None:
 def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None:
     """Record a checkpoint, even if its attempt has already ended."""
     known = any(
-        c.attempt == event.attempt and c.step == event.step and c.tier == event.tier for c in context.job.checkpoints
+        checkpoint.attempt == event.attempt and checkpoint.step == event.step and checkpoint.tier == event.tier
+        for checkpoint in context.job.checkpoints
     )
     if known or is_rolled_back(context.job, event.attempt, event.step):
         return
+
     if event.attempt > context.job.launched_after:
         context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
         context.job.rollback_step = None
+
     context.job.checkpoints.append(
         CheckpointRecord(
             event.attempt,
@@ -69,6 +73,7 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
             event.blocked_s,
         )
     )
+
     for attempt in context.job.attempts:
         if attempt.number == event.attempt:
             record_step(attempt, event.step)
@@ -94,10 +99,14 @@ def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
 
 def handle_pruned(context: EventContext, event: CheckpointsPruned) -> None:
     job = context.job
-    gone = [c for c in job.checkpoints if c.step in event.steps and c.attempt <= event.attempt and c.tier == "disk"]
-    job.checkpoints = [c for c in job.checkpoints if c not in gone]
+    gone = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.step in event.steps and checkpoint.attempt <= event.attempt and checkpoint.tier == "disk"
+    ]
+    job.checkpoints = [checkpoint for checkpoint in job.checkpoints if checkpoint not in gone]
     if gone:
-        context.record("checkpoints-pruned", attempt=event.attempt, steps=[c.step for c in gone])
+        context.record("checkpoints-pruned", attempt=event.attempt, steps=[checkpoint.step for checkpoint in gone])
 
 
 def handle_save_failed(context: EventContext, event: SaveFailed) -> None:

@@ -31,15 +31,18 @@ def handle_relaunch(context: EventContext) -> None:
     attempt = job.current
     if attempt is None or job.over:
         return
+
     attempt.missing_since_launch = attempt.nodes
     if job.policy < Policy.V5:
         return
+
     for node in job.nodes.values():
         node.leaving_in_s = None  # a node that is still leaving says so in its next report
     job.gone_by = None
     job.snapshot_write = None
     if job.stage in TRAINING:
         return
+
     attempt.superseded = True
     context.cancel_timers(BACKOFF, NODE_CHECK, SHORTAGE)
     if job.stage is Stage.STOPPING and job.pending_stop is not None:

@@ -1,4 +1,7 @@
-"""Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any."""
+"""Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any.
+
+A resume risk is a rank's report that a resume would not, or did not, continue the training exactly.
+"""
 
 from zrun.core.diagnosis.risks import (
     ANOTHER_TRAINING,
@@ -22,25 +25,30 @@ _FATAL = {
 
 
 def handle_protection(context: EventContext, event: ProtectionReported) -> None:
-    """A loop that zrun has refused to resume may be saved again from its start."""
+    """Record how the attempt is saved. A loop that zrun has refused to resume may be saved again from its start."""
     if (attempt := context.job.find_attempt(event.attempt)) is not None:
         attempt.protection = event.protection
         attempt.state_refused &= event.protection.saver != "zrun"
 
 
 def handle_risk(context: EventContext, event: RiskReported) -> None:
-    """Do not rely on the rank's ResumeRiskError: a script can catch it, and at exit it changes nothing."""
+    """Record a risk, and end the job if it is fatal.
+
+    The rank's ResumeRiskError is not enough for that: a script can catch it, and at exit it changes nothing.
+    """
     job = context.job
     attempt = context.job.current
     ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
     if not ends_before_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
+
     if attempt is None or attempt.number != event.attempt:
         return
     attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
     attempt.state_refused |= event.risk.code == LOOP_NOT_CAPTURED
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
+
     strict = "a resume risk was reported and checkpoint.strict is set" if context.spec.checkpoint.strict else None
     if job.stage in ACTIVE_STAGES and attempt.fatal_risk is None and (why := strict or _FATAL.get(event.risk.code)):
         attempt.fatal_risk = event.risk

@@ -38,15 +38,17 @@ from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
 GATHER: Final = "gather"
+"""The timer of that brief wait."""
 SHORTAGE: Final = "shortage"
+"""The timer for `placement.wait`, after which a job that lacks nodes ends as preempted."""
 
 
-def wait_for_more_nodes(context: EventContext, found: int) -> bool:
-    """Return whether to wait for more than `found` nodes, which happens only before a launch's first attempt."""
+def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
+    """Return whether to wait for more than `node_count` nodes, which happens only before a launch's first attempt."""
     job = context.job
     most = context.spec.nodes_max
     is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
-    if found >= most or (job.attempt > job.launched_after and not is_relaunch):
+    if node_count >= most or (job.attempt > job.launched_after and not is_relaunch):
         context.cancel_timers(GATHER)
         job.gather_until = None
         return False
@@ -66,17 +68,24 @@ def try_to_start(context: EventContext) -> None:
     job = context.job
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return
+
     waits = describe_stray_nodes(job) or ([] if job.current is None or job.current.down else describe_active_nodes(job))
     if waits:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
         return
+
     before = job.current.nodes if job.current is not None else ()
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), before, job.spares)
-    if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
+    if (
+        not placement.nodes
+        and job.stage is Stage.RETRYING
+        and all(member.leaving_in_s is not None for member in members(job))
+    ):
         leaving = f"all nodes of the job are leaving ({', '.join(before)})"
         conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
         persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
         return
+
     if not placement.nodes:
         persist.write_while_waiting(context)
         schedule_readmission(context)
@@ -90,6 +99,7 @@ def try_to_start(context: EventContext) -> None:
             context.set_timer(SHORTAGE, wait_s)
         context.set_reason("; ".join(filter(None, [placement.reason, requirement, job.waits])))
         return
+
     if wait_for_more_nodes(context, len(placement.nodes)):
         context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
         return
@@ -124,15 +134,19 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     else:
         cause = REQUESTED
 
-    where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
+    addresses = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
-        where = move_first_node(job.nodes[nodes[0]], where)
+        addresses = move_first_node(job.nodes[nodes[0]], addresses)
     counts = [count_ranks(job.nodes[name], context.spec) for name in nodes]
     if set(counts) == {context.spec.nproc_per_node}:
+        # Zero stands for the job's own number of ranks.
         counts = [0] * len(nodes)
+
     record = AttemptRecord(
         number=number,
-        assignments=tuple(_assign(job.nodes[name], rank, where[name], counts[rank]) for rank, name in enumerate(nodes)),
+        assignments=tuple(
+            _assign(job.nodes[name], rank, addresses[name], counts[rank]) for rank, name in enumerate(nodes)
+        ),
         cause=cause,
         ordered_at=context.now,
         best_before=job.best_step,
@@ -141,10 +155,11 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         setup_done=frozenset(name for name in nodes if job.setup_done.get(name) == job.nodes[name].boot),
         resume=job.resume,
         fresh=job.fresh,
-        committed=max((c.step for c in job.checkpoints if c.tier == "disk"), default=None),
+        committed=max((checkpoint.step for checkpoint in job.checkpoints if checkpoint.tier == "disk"), default=None),
         saves_before=job.save,
         warm=_use_standbys(context, len(nodes)),
     )
+
     job.attempts.append(record)
     job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
@@ -172,9 +187,10 @@ def track_setup(context: EventContext, node: Member) -> None:
         job.setup_done[node.name] = node.boot
     if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
         context.transition(
-            Stage.SETUP, f"running setup commands on {', '.join(m.name for m in members(job) if _is_in_setup(job, m))}"
+            Stage.SETUP,
+            f"running setup commands on {', '.join(member.name for member in members(job) if _is_in_setup(job, member))}",
         )
-    elif job.stage is Stage.SETUP and not any(_is_in_setup(job, m) for m in members(job)):
+    elif job.stage is Stage.SETUP and not any(_is_in_setup(job, member) for member in members(job)):
         context.transition(Stage.STARTING, f"attempt {job.attempt}: setup finished, starting workers")
 
 
@@ -188,11 +204,14 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current = job.current
     if current is None or event.attempt != current.number:
         return
+
+    # The event may come again, to correct one from before the first step or the resume was known.
     looked_stepless = current.first_step == 0 and event.first_step != 0  # because of slow imports
     had_warmed_up = current.resumed_step is None and bool(event.resumed_step)
-    corrected = current.started_at is not None
-    if corrected and not (looked_stepless or had_warmed_up):
+    is_correction = current.started_at is not None
+    if is_correction and not (looked_stepless or had_warmed_up):
         return
+
     current.started_at = context.now
     current.first_step = event.first_step
     current.last_step = max(current.last_step or 0, event.first_step)
@@ -205,12 +224,14 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     weights = {} if event.verified is None else {"weights": event.verified}
     current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
     current.skipped = list(event.skipped)
+
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
     adopt_checkpoint(context, current)
     _record_cost_of_stop(context, current)
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
+
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
     if any_batch_at(event.first_step) in current.quarantined:
         origin += " and skipped it"
@@ -221,7 +242,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
         is_clean = before is not current and before.outcome != "fault" and before.reached == event.resumed_step
         checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
         origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
-    if corrected:
+
+    if is_correction:
         _correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
         return
@@ -233,18 +255,22 @@ def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -
     """A checkpoint that could not be resumed from no longer counts, unless this attempt has already replaced it."""
     job = context.job
     paths = {skipped.get("path") for skipped in current.skipped}
-    job.checkpoints = [c for c in job.checkpoints if c.path not in paths or c.attempt >= current.number]
+    job.checkpoints = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.path not in paths or checkpoint.attempt >= current.number
+    ]
 
 
 def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> None:
     """Credit the previous attempt with a checkpoint that it saved while no coordinator was running."""
-    earlier = [a for a in context.job.attempts if a.number < current.number]
+    earlier = [attempt for attempt in context.job.attempts if attempt.number < current.number]
     step = current.resumed_step or 0
     if (
         earlier
         and current.resume == "auto"
         and current.rollback_step is None
-        and step > max(a.completed for a in earlier)
+        and step > max(attempt.completed for attempt in earlier)
     ):
         record_step(earlier[-1], step)
         record_progress(context, step)
@@ -263,12 +289,19 @@ def record_recovery(context: EventContext, origin: str) -> None:
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
     """Leave unknown what only the first step can tell, and the lost steps if the end or the resume was unseen."""
-    ended = next(a for a in context.job.attempts if a.number == incident.attempt)
+    ended = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
     if current.first_step == 0 and context.job.best_step:
         return
     incident.recovered_s = context.now - incident.opened_at
     # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
-    trained = next((a for a in reversed(context.job.attempts) if a.number <= ended.number and a.first_step), ended)
+    trained = next(
+        (
+            attempt
+            for attempt in reversed(context.job.attempts)
+            if attempt.number <= ended.number and attempt.first_step
+        ),
+        ended,
+    )
     reached = max(ended.reached, trained.reached if trained.incident else 0)
     if ended.end_unseen or trained.end_unseen:
         return
@@ -289,7 +322,11 @@ def _record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
 
 def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
     """Correct an incident that was closed before the attempt's first step and resume point were known."""
-    before = [i for i in context.job.incidents if i.attempt == current.number - 1 and not i.suspicion]
+    before = [
+        incident
+        for incident in context.job.incidents
+        if incident.attempt == current.number - 1 and not incident.suspicion
+    ]
     if before and current.cause.startswith("incident"):
         _record_cost(context, before[-1], current)
         before[-1].resolution = f"attempt {current.number} {origin}"
@@ -323,10 +360,12 @@ def finish_if_done(context: EventContext) -> None:
     current = job.current
     if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
         return
+
     current.outcome, current.ended_at, current.down = "finished", context.now, True
     record_recovery(context, "finished")
     disposable = [step for node in members(job) for step in node.disposable]
     handle_pruned(context, CheckpointsPruned(current.number, disposable))  # their node deletes them as it is released
+
     only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
     last_step = current.resumed_step if only_resumed else current.last_step
     step = f" at step {last_step}" if last_step else ""
@@ -337,10 +376,10 @@ def finish_if_done(context: EventContext) -> None:
 
 def _describe_failed_saves(job: Job) -> list[str]:
     """Describe this launch's failed saves, which matter even if the job succeeds."""
-    failed = [f for f in job.save_failures if f["attempt"] > job.launched_after]
+    failed = [failure for failure in job.save_failures if failure["attempt"] > job.launched_after]
     if not failed:
         return []
-    newest = max((c.step for c in job.checkpoints), default=None)
+    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
     checkpoint = f"newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
     many = "1 save" if len(failed) == 1 else f"{len(failed)} saves"
     return [f"{many} failed ({failed[-1]['error'][:200]}), {checkpoint}"]

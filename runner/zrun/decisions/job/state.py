@@ -73,7 +73,10 @@ class _AssignmentCache:
                 assignments,
                 tuple(assignment.node for assignment in assignments),
                 {assignment.node: assignment for assignment in assignments},
-                [Peer(one.node, one.address, one.peer_port, one.nproc, one.host) for one in assignments],
+                [
+                    Peer(assignment.node, assignment.address, assignment.peer_port, assignment.nproc, assignment.host)
+                    for assignment in assignments
+                ],
             )
         return self._index
 
@@ -89,12 +92,17 @@ class Member:
     doing: Doing = Doing.IDLE
     attempt: int = 0
     seen: int = 0
+    """The newest attempt that this agent incarnation was ordered to run."""
     settled: bool = True
+    """False while more evidence of a failure is expected from it."""
     collected: int = 0
+    """The newest incident whose evidence it has put on disk."""
     stopped_at: int | None = None
+    """The common step at which all its ranks obeyed a stop request."""
     saved_at: int | None = None
     step: int = 0
     leaving_in_s: float | None = None
+    """The time that it has left, if it has been told to shut down."""
     leaving_why: str = ""
     heard_at: float = 0.0
     fresh: bool = False
@@ -425,7 +433,9 @@ class BudgetUsage:
     poison_frame: str = ""
     """The exception and source location that caused the latest batch quarantine."""
     poison_step: int = 0
+    """The step whose completion confirms that quarantine."""
     poison_attempt: int = 0
+    """The attempt after which that quarantine began."""
     sync_steps: tuple[int, int] | None = None
     """First and last step that later attempts synchronize to locate a device error."""
     save_at: int | None = None
@@ -574,11 +584,11 @@ class Job:
     @property
     def newest_checkpoint(self) -> CheckpointRecord | None:
         """The checkpoint that a resume would use. One is void if a later attempt has trained from an earlier step."""
-        began = [(one.number, one.resumed_step or 0) for one in self.attempts if one.first_step]
+        starts = [(attempt.number, attempt.resumed_step or 0) for attempt in self.attempts if attempt.first_step]
         valid = [
             saved
             for saved in self.checkpoints
-            if all(step >= saved.step for number, step in began if number > saved.attempt)
+            if all(step >= saved.step for number, step in starts if number > saved.attempt)
         ]
         return max(valid, key=lambda saved: saved.step, default=None)
 

@@ -113,11 +113,13 @@ _DISK: Final = _AnyOf(
 _DISK_DISGUISED: Final = _AnyOf(
     r"unexpected pos \d+ vs \d+", r"pytorchstreamwriter failed writing", r"basic_ios::clear: iostream error"
 )
+"""How torch's file writer reports a full disk, without saying so."""
 _WRITES: Final = _AnyOf(
     r"inline_container|streamwriter|\bwrit(e|ing)\b|\bflush|\bdump(s|ing)?\b",
     r"^(OSError|IOError)\b|sqlite3\.",
     r"checkpoint|\bsav(e|ing)\b",
 )
+"""Signs that an error came from a write."""
 _OFTEN_SENT: Final = {"SIGTERM", "SIGHUP", "SIGINT", "SIGPIPE", "SIGQUIT"}
 
 
@@ -153,6 +155,7 @@ def is_disk_full(failure: Failure) -> bool:
         return bool(failure.full_disks)  # a mapped file that cannot grow
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.LAUNCH}:
         return False
+
     text = text_of(failure)
     return bool(_DISK.search(text) or _DISK_DISGUISED.search(text) or _write_failed_on_full_disk(failure))
 
@@ -185,6 +188,7 @@ def is_collective_timeout(failure: Failure) -> bool:
 
 
 def weigh(failure: Failure) -> Weight:
+    """Return how likely this failure is to be the root cause: by its kind, its error code, and then its text."""
     match failure.kind:
         case FailureKind.ENDED_BY_US:
             return Weight.OURS
@@ -211,6 +215,7 @@ def _weigh_signal(failure: Failure) -> Weight:
     if failure.abort_message:
         of_peer = _PEER_LOST.search(text) or _TIMEOUT.search(text)
         return Weight.ECHO if of_peer and "enforce fail" not in text else Weight.CAUSE  # gloo's own assertions
+
     if failure.signal == "SIGABRT" and (_TERMINATE.search(text) or _PEER_LOST.search(text)):
         return Weight.ECHO if _PEER_LOST.search(text) or _TIMEOUT.search(text) else Weight.WEAK
     return Weight.WEAK if failure.signal in _OFTEN_SENT else Weight.CAUSE
@@ -224,6 +229,7 @@ def _weigh_message(failure: Failure) -> Weight:
         if failure.outage or raised_by_user_code(failure.traceback, failure.where):
             return Weight.WEAK
         return Weight.ECHO
+
     if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
         return Weight.ECHO
     if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):

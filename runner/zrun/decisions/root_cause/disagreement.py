@@ -3,6 +3,8 @@
 That shows as an early exit, as different collectives or as different sizes, and ends in a hang, an abort or a lost
 peer. Any of the ranks may have the bug, so the verdict lists them all, in groups. It keeps its fault class, which
 selects the restart budget.
+
+In the arguments below, `stall` is the hang detector's suspicion, and `roll` has the ranks' positions at a failure.
 """
 
 from collections.abc import Sequence
@@ -57,10 +59,12 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
     has_mismatch = roll is not None and bool(roll.because)
     if failure is not None and failure.growth is not None:
         return False
+
     if verdict.fault is FaultClass.HANG:
         if stall is None:
             return has_mismatch
         return has_mismatch or stall.kind in KINDS_WITH_PATHS or (stall.kind == "deadlock" and stall.provable)
+
     if verdict.fault is not FaultClass.CRASH:
         return False
     if failure is None:
@@ -102,7 +106,10 @@ def _has_exited(verdict: Verdict) -> bool:
 
 
 def _mark_exits(paths: Sequence[RankPath], failures: Sequence[Failure]) -> list[RankPath]:
-    """The groups may predate an exit, and no heartbeat shows a call of os._exit()."""
+    """Move each rank that has exited with code 0 into a group of its own.
+
+    The groups may predate an exit, and no heartbeat shows a call of os._exit().
+    """
     known_exits = {rank for path in paths if path.exited for rank in path.ranks}
     new_exits = {
         failure.rank: _path_of(failure)

@@ -1,4 +1,8 @@
-"""Extracts the user's frames from a faulthandler dump or from the first exception in a traceback chain."""
+"""Extracts the user's frames from a faulthandler dump or from the first exception in a traceback chain.
+
+A traceback is mostly library code, while a report should point to the user's own lines. The coordinator has only the
+traceback's text, so the frames are parsed from that. `where` is the user's line, as in `train.py:52`.
+"""
 
 import re
 from itertools import groupby
@@ -39,8 +43,8 @@ def excerpt(traceback: str | None, most: int = FRAMES, *, where: str | None = No
     """Return the innermost `most` user frames, outermost first, as `train.py:52 in main: loss = model(x)`."""
     frames = _root_frames(traceback or "")
     user_code = _user_code(traceback, where)
-    theirs = [frame for frame, _ in groupby(frames) if user_code.has(frame[0])]  # pdb and recursion repeat frames
-    return [_format_frame(*frame) for frame in theirs[-most:]]
+    user_frames = [frame for frame, _ in groupby(frames) if user_code.has(frame[0])]  # pdb and recursion repeat frames
+    return [_format_frame(*frame) for frame in user_frames[-most:]]
 
 
 def library_call(traceback: str | None, where: str | None) -> str | None:
@@ -90,8 +94,8 @@ def raised_by_import(traceback: str | None) -> bool:
 
 def _fatal_thread(dump: str) -> str:
     """Return the part of a faulthandler dump for the thread that crashed."""
-    at = dump.find("Current thread")
-    return dump if at < 0 else dump[at:].partition("\n\n")[0]
+    start = dump.find("Current thread")
+    return dump if start < 0 else dump[start:].partition("\n\n")[0]
 
 
 def _format_frame(file: str, line: str, name: str, code: str) -> str:

@@ -41,6 +41,7 @@ def restates_cause(reason: str) -> bool:
 
 
 def explain_crash(cause: Failure) -> list[str]:
+    """Return what a user should know about this kind of crash beyond its error, or nothing."""
     if cause.open_files_limit:
         return [f"it ran out of file descriptors: the limit is {cause.open_files_limit:,} open files (ulimit -n)"]
     if cause.code in _EXPLANATIONS:
@@ -52,10 +53,12 @@ def explain_crash(cause: Failure) -> list[str]:
     if native := _NATIVE_MESSAGE.search("\n".join(cause.last_lines)) if cause.signal == "SIGABRT" else None:
         unequal = ["the ranks used different tensor sizes in a collective; the wrong size may be on a peer"]
         return [f'native error: "{native[1][:240]}"', *(unequal if "collective mismatch" in native[1] else [])]
+
     if lost_loader_worker(cause):
         return ["one of its DataLoader workers exited without an error message and was probably killed"]
     if "DataLoader worker" in text and ("killed by signal" in text or "exited unexpectedly" in text):
         return ["one of its DataLoader workers died; the rank itself was healthy"]
+
     if cause.exit_code is not None and 128 < cause.exit_code < 160 and not cause.exception:
         return [
             f"code {cause.exit_code} is how a shell reports that a child was killed by signal {cause.exit_code - 128}"
@@ -76,16 +79,20 @@ def describe_out_of_memory(cause: Failure) -> str:
     if cause.code == ErrorCode.DEVICE_OOM:
         figures = parse_figures(cause.message or "")
         return figures.describe() if figures is not None else "it ran out of device memory"
+
     by_kernel = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in (cause.message or ""))
     by_kernel = by_kernel or "killed by signal: Killed" in (cause.message or "")
     text = "the kernel's OOM killer killed it" if by_kernel else "it ran out of memory"
     if "DataLoader worker" in (cause.message or "") or lost_loader_worker(cause):
         text = "the kernel's OOM killer killed one of its DataLoader workers"
+
     usage = [f"peak {format_mebibytes(cause.peak_rss_bytes)} resident"] if cause.peak_rss_bytes else []
     usage += [f"cgroup limit {format_mebibytes(cause.memory_limit_bytes)}"] if cause.memory_limit_bytes else []
     text += f" ({', '.join(usage)})" if usage else ""
+
     if cause.held_bytes is None:
         return text
+    # A use below 1 MiB is left out.
     held = [f"{format_mebibytes(size)} of {use}" for use, size in cause.held_bytes.items() if size >> 20]
     return f"{text}; zrun held {', '.join(held) or 'no snapshots or standbys'} on that node"
 
@@ -126,11 +133,13 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     calls = {failure.rank: find_call(failure) for failure in failures} | suspicion.calls
     first = min(suspicion.ranks, default=-1)
     where = suspicion.where or lines.get(first)
+
     # The host of a stalled device has run ahead of the cause.
     subject = "the host of rank" if suspicion.on_device else "rank"
     sides = [rank for rank in suspicion.sides if rank in lines]
     if places := [f"{subject} {rank} at {format_call(lines[rank], calls.get(rank))}" for rank in sides]:
         return f"{text}; {('; ' if any(map(calls.get, sides)) else ', ').join(places)}"
+
     if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
         return text
     where = format_call(where, calls.get(first))
@@ -161,19 +170,19 @@ def truncate_line(text: str) -> str:
 
 
 def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[Failure]) -> str:
+    """Say why `cause` was chosen. `alike` are the failures of the same kind, and `rest` all others."""
     of_a_node = cause.rank < 0 or cause.kind is FailureKind.NODE
-    who = format_nodes(alike) if of_a_node else format_ranks(f.rank for f in alike)
+    who = format_nodes(alike) if of_a_node else format_ranks(failure.rank for failure in alike)
     if cause.rank < 0 and cause.kind in {FailureKind.SIGNALED, FailureKind.EXITED}:
         who = f"torchrun on {who}"
-    what = "lost its ranks" if cause.kind is FailureKind.NODE else describe_failure(cause)
+    description = "lost its ranks" if cause.kind is FailureKind.NODE else describe_failure(cause)
+
     if not rest:
-        return f"{who} {what}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
-    rivals = [f for f in rest if weigh(f) is weigh(cause)]
+        return f"{who} {description}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
+    rivals = [failure for failure in rest if weigh(failure) is weigh(cause)]
     if rivals:
-        return (
-            f"{who} {what}, {min(f.at for f in rivals) - cause.at:.2f} s before the next failure that could be a cause"
-        )
-    return f"{who} {what}; no other failure could be a cause"
+        return f"{who} {description}, {min(failure.at for failure in rivals) - cause.at:.2f} s before the next failure that could be a cause"
+    return f"{who} {description}; no other failure could be a cause"
 
 
 def describe_failure(failure: Failure) -> str:
@@ -204,11 +213,12 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
     """Return one reason for each weight among the failures other than the root cause."""
     reasons: list[str] = []
     for weight in Weight:
-        group = [f for f in rest if weigh(f) is weight]
+        group = [failure for failure in rest if weigh(failure) is weight]
         if not group:
             continue
-        who = format_ranks(f.rank for f in group)
-        first = min(group, key=lambda f: f.at)
+
+        who = format_ranks(failure.rank for failure in group)
+        first = min(group, key=lambda failure: failure.at)
         later = f", {first.at - since:.2f} s later" if since is not None and first.at > since else ""
         match weight:
             case Weight.OURS:
@@ -221,6 +231,7 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
 
 
 def _quote(failure: Failure) -> str:
+    """Quote the first line of an exception, or else the rank's last line of output or its signal."""
     lines = [line.strip() for line in text_of(failure).splitlines() if line.strip()]
     text = lines[0] if failure.exception and lines else (lines[-1] if lines else failure.signal or "")
     return f'"{text[:117] + "…" if len(text) > 118 else text}"'

@@ -1,4 +1,8 @@
-"""Attributes a failure to the growth that the rank's agent saw before it (zrun.agent.decisions.exhaustion)."""
+"""Attributes a failure to the growth that the rank's agent saw before it (zrun.agent.decisions.exhaustion).
+
+Growth is a steady rise in the use of a resource, as from a leak. It ends in an error at whichever line next needs that
+resource, so the verdict names the growth instead of that line.
+"""
 
 from dataclasses import replace
 

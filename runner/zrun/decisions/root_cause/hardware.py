@@ -23,9 +23,11 @@ def attribute_to_hardware(verdict: Verdict, failures: Sequence[Failure], unhealt
         return replace(verdict, fault=FaultClass.HARDWARE)
     if not is_hardware_symptom(verdict):
         return verdict
+
     # A device's error spreads to its peers, which may report it first.
-    if broken := next((one for one in failures if one.code == ErrorCode.DEVICE_HARDWARE), None):
+    if broken := next((failure for failure in failures if failure.code == ErrorCode.DEVICE_HARDWARE), None):
         return blame_node(verdict, broken.node, broken.headline())
+
     node = verdict.node if names_culprit(verdict) else min(unhealthy, default=None)
     return blame_node(verdict, node, unhealthy[node]) if node is not None and node in unhealthy else verdict
 

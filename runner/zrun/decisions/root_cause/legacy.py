@@ -19,26 +19,35 @@ _NOT_RESTORABLE: Final = re.compile(
 
 def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
     """Convert the failures that an old coordinator journaled or an old agent reported."""
-    failures = [f if policy >= Policy.V2 and "code" in f else upgrade_failure(f) for f in event.failures]
+    failures = [
+        failure if policy >= Policy.V2 and "code" in failure else upgrade_failure(failure) for failure in event.failures
+    ]
     if policy < Policy.V6:  # its coordinator ignored this field of a newer agent
         failures = [failure | {"outage": None} for failure in failures]
     return replace(event, failures=failures)
 
 
 def upgrade_failure(failure: dict[str, Any]) -> dict[str, Any]:
-    """Always sets a code, so that newer classification rules do not apply to the failure."""
+    """Return the failure with the fields that its message implies.
+
+    A code is always set, so that newer classification rules do not apply to the failure.
+    """
     message = str(failure.get("message") or "")
     exception = str(failure.get("exception") or "")
-    added: dict[str, Any] = {"code": failure.get("kind"), "failed_ranks": []}
+    additions: dict[str, Any] = {"code": failure.get("kind"), "failed_ranks": []}
+
     if failure.get("kind") in ("setup", "launch"):
-        added["unreachable_nodes"] = re.findall(r"(?=node (\S+) )", message)
+        additions["unreachable_nodes"] = re.findall(r"(?=node (\S+) )", message)
+
     if exception == "zrun.core.errors.BadLossError":
-        added["code"] = ErrorCode.BAD_LOSS
+        additions["code"] = ErrorCode.BAD_LOSS
     elif exception.rpartition(".")[2] == "CheckpointError":
-        added["code"] = ErrorCode.CHECKPOINT_UNUSABLE if _NOT_RESTORABLE.search(message) else ErrorCode.CHECKPOINT_ERROR
-        added["failed_ranks"] = [int(rank) for rank in re.findall(r"\brank (\d+)\b", message)]
+        additions["code"] = (
+            ErrorCode.CHECKPOINT_UNUSABLE if _NOT_RESTORABLE.search(message) else ErrorCode.CHECKPOINT_ERROR
+        )
+        additions["failed_ranks"] = [int(rank) for rank in re.findall(r"\brank (\d+)\b", message)]
         if "does not fit" in message:
             text = "\n".join(map(str, [message, failure.get("traceback"), *(failure.get("last_lines") or [])]))
-            added["code"] = ErrorCode.CHECKPOINT_MISMATCH
-            added["changed_keys"] = sorted(set(re.findall(r"--allow-changed ([^\s,;]+)", text)))
-    return failure | added
+            additions["code"] = ErrorCode.CHECKPOINT_MISMATCH
+            additions["changed_keys"] = sorted(set(re.findall(r"--allow-changed ([^\s,;]+)", text)))
+    return failure | additions

@@ -1,4 +1,8 @@
-"""Tells a refusal from a crash. The ranks exit so that the next attempt resumes in another way."""
+"""Tells a refusal from a crash.
+
+In a *refusal*, zrun's code in the ranks ends the attempt on purpose, so that the next one resumes in another way. The
+coordinator sees a failed rank all the same, but must blame no rank or node for it.
+"""
 
 from dataclasses import replace
 from typing import Final

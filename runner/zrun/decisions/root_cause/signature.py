@@ -1,4 +1,8 @@
-"""Computes failure signatures, which ignore numbers, addresses and process ids."""
+"""Computes failure signatures, which ignore numbers, addresses and process ids.
+
+Two failures with the same signature count as the same error. That groups the ranks that failed alike, and shows when a
+retry has failed in the same way as the attempt before it.
+"""
 
 import re
 from typing import Final
@@ -21,5 +25,5 @@ def failure_signature(failure: Failure) -> str:
         return f"node|{failure.node}"
     if failure.kind in {FailureKind.EARLY, FailureKind.OOM, FailureKind.SETUP, FailureKind.LAUNCH, FailureKind.HUNG}:
         return f"{failure.kind.value}|{failure.phase or ''}|{mask_numbers(failure.message or '')}"
-    what = f"signal {failure.signal}" if failure.signal else f"exit {failure.exit_code}"
-    return f"{what}|{failure.phase or ''}"
+    ending = f"signal {failure.signal}" if failure.signal else f"exit {failure.exit_code}"
+    return f"{ending}|{failure.phase or ''}"

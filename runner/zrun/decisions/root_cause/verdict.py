@@ -1,6 +1,8 @@
 """Identifies the root cause among all failures of one attempt.
 
-classify.py ranks the individual failures, and formatting.py words the result.
+When one rank dies, the others soon fail too. classify.py weighs each failure, and the earliest of those with the best
+weight is the cause. A suspected hang takes precedence unless that failure explains it. If all failures are secondary, a
+lost node or an absent rank is blamed. formatting.py words the result.
 """
 
 from collections.abc import Iterable, Sequence
@@ -67,9 +69,10 @@ def find_root_cause(
 
     `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
     """
-    ordered = sorted(_newest_of_each(failures), key=lambda f: (weigh(f), f.at, f.rank))
+    ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
     best = ordered[0] if ordered else None
     proof = best if best is not None and weigh(best) <= Weight.WEAK else None
+
     if suspicion is not None and not suspicion.cleared and not _explains(proof, suspicion, ordered):
         return _hang_verdict(suspicion, ordered)
     if proof is not None:
@@ -84,7 +87,7 @@ def find_root_cause(
 
 def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
     """Keep the last failure of each rank and node, since a later entry has better evidence."""
-    return list({(f.rank, f.node): f for f in failures}.values())
+    return list({(failure.rank, failure.node): failure for failure in failures}.values())
 
 
 def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
@@ -102,28 +105,33 @@ def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Fa
         return True
     if suspicion.kind == "early-exit" and weigh(proof) is Weight.CAUSE:
         return True
-    acted = any(f.rank in suspicion.ranks and f.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US} for f in failures)
+    acted = any(
+        failure.rank in suspicion.ranks and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
+        for failure in failures
+    )
     return not (suspicion.provable or acted)
 
 
 def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
     ranks = sorted(suspicion.ranks)
     rank = ranks[0] if ranks else None
-    own = next((f for f in failures if f.rank == rank), None)
-    noticed = f"rank {own.rank} {own.noticed}" if own is not None and own.noticed else ""
-    if own is not None and noticed:
-        own = replace(own, kind=FailureKind.HUNG, where=suspicion.where or own.where)
-    if own is not None and suspicion.on_device:
-        own = replace(own, batch=None, collective=None)
-    if own is not None and suspicion.sides and suspicion.ambiguous:
-        own = replace(own, batch=None)  # it may be the healthy side's
-    early = suspicion.kind == "early-exit"
-    others = [f for f in failures if f.rank not in suspicion.ranks]
+    suspect = next((failure for failure in failures if failure.rank == rank), None)
+    noticed = f"rank {suspect.rank} {suspect.noticed}" if suspect is not None and suspect.noticed else ""
+
+    if suspect is not None and noticed:
+        suspect = replace(suspect, kind=FailureKind.HUNG, where=suspicion.where or suspect.where)
+    if suspect is not None and suspicion.on_device:
+        suspect = replace(suspect, batch=None, collective=None)
+    if suspect is not None and suspicion.sides and suspicion.ambiguous:
+        suspect = replace(suspect, batch=None)  # it may be the healthy side's
+
+    is_early_exit = suspicion.kind == "early-exit"
+    others = [failure for failure in failures if failure.rank not in suspicion.ranks]
     return Verdict(
-        fault=FaultClass.CRASH if early else FaultClass.HANG,
+        fault=FaultClass.CRASH if is_early_exit else FaultClass.HANG,
         rank=None if suspicion.ambiguous else rank,
-        node=suspicion.node or (own.node if own and not suspicion.ambiguous else None),
-        failure=own,
+        node=suspicion.node or (suspect.node if suspect and not suspicion.ambiguous else None),
+        failure=suspect,
         headline=with_source_lines(suspicion, failures),
         because=(*suspicion.because, *filter(None, [noticed]), *describe_secondary_failures(others, since=None)),
         followed=_ranks(others),
@@ -137,9 +145,12 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
 def _failure_verdict(
     cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool
 ) -> Verdict:
-    key = failure_signature(cause)
-    alike = [f for f in ordered if weigh(f) is weigh(cause) and failure_signature(f) == key]
-    rest = [f for f in ordered if f not in alike]
+    signature = failure_signature(cause)
+    alike = [
+        failure for failure in ordered if weigh(failure) is weigh(cause) and failure_signature(failure) == signature
+    ]
+    rest = [failure for failure in ordered if failure not in alike]
+
     fault, why = _classify(cause, ran_before=ran_before)
     reasons = [
         explain_root_cause(cause, alike, rest),
@@ -148,21 +159,25 @@ def _failure_verdict(
     ]
     if lost_nodes:
         reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
+
     headline = format_headline(cause)
     if any(failure.batch != cause.batch for failure in alike):  # one rank's id would pass for that of the step
         headline = headline.replace(f", batch {cause.batch}", "")
     if fault is FaultClass.DISK and not mentions_disk_full(headline):
         detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
         headline += f": {truncate_line(detail)}" if detail else ""
+    # The headline begins with one rank or node. Name all that failed alike instead.
     if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
-        headline = format_ranks(f.rank for f in alike) + headline[len(f"rank {cause.rank}") :]
+        headline = format_ranks(failure.rank for failure in alike) + headline[len(f"rank {cause.rank}") :]
     if len(alike) > 1 and cause.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and cause.rank < 0:
         headline = format_nodes(alike) + headline[len(f"node {cause.node}") :]
+
+    # Kills from outside that hit different ranks are separate events, and must not look like a repeat.
     if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
-        key = f"{key}|rank {cause.rank}"
+        signature = f"{signature}|rank {cause.rank}"
     rank = cause.rank if cause.rank >= 0 and cause.kind is not FailureKind.NODE else None
     together = _ranks(alike) if rank is not None else ()
-    return Verdict(fault, rank, cause.node, cause, headline, tuple(reasons), _ranks(rest), together, key)
+    return Verdict(fault, rank, cause.node, cause, headline, tuple(reasons), _ranks(rest), together, signature)
 
 
 def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
@@ -174,14 +189,16 @@ def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verd
 
 def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     """Handle purely secondary failures: either ranks timed out on an absent peer, or a peer vanished unreported."""
-    secondary = [f for f in ordered if weigh(f) is Weight.ECHO]
+    secondary = [failure for failure in ordered if weigh(failure) is Weight.ECHO]
     first = secondary[0]
-    others = [f for f in ordered if f is not first]
+    others = [failure for failure in ordered if failure is not first]
 
     def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
         headline = format_headline(first)
-        key = failure_signature(first)
-        return Verdict(fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), key)
+        signature = failure_signature(first)
+        return Verdict(
+            fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), signature
+        )
 
     if not is_collective_timeout(first):
         return blame_first(
@@ -190,21 +207,23 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
             "the lost peer left no exit code or error report",
             *describe_secondary_failures(others, since=first.at),
         )
-    absent = [f for f in ordered if weigh(f) is Weight.OURS and f.collective is None]
-    waiting = format_ranks(f.rank for f in secondary)
+
+    absent = [failure for failure in ordered if weigh(failure) is Weight.OURS and failure.collective is None]
+    waiting = format_ranks(failure.rank for failure in secondary)
     where = f" in {first.collective}" if first.collective else ""
     waited = f"{waiting} waited{where} until the collective timed out"
     if not absent:
         return blame_first(FaultClass.HANG, f"{waited}; no rank is known to have died")
+
     culprit = absent[0]
     place = f" ({format_call(culprit.where, find_call(culprit))})" if culprit.where else ""
     state = "still working" if culprit.measurements.get("working") else "missing"
-    headline = f"{format_ranks(f.rank for f in absent)} {state}{place}: {waited}"
+    headline = f"{format_ranks(failure.rank for failure in absent)} {state}{place}: {waited}"
     reasons = (
         f"{waiting} timed out waiting{where}",
-        f"{format_ranks(f.rank for f in absent)} was alive and in no collective until zrun ended it",
+        f"{format_ranks(failure.rank for failure in absent)} was alive and in no collective until zrun ended it",
     )
-    rest = [f for f in ordered if f not in absent]
+    rest = [failure for failure in ordered if failure not in absent]
     return Verdict(
         FaultClass.HANG,
         culprit.rank,
@@ -244,6 +263,7 @@ def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str
             return FaultClass.CRASH, ["a rank that exits early blocks the other ranks, whatever its exit code"]
         case _:
             pass
+
     if is_out_of_memory(cause):
         return FaultClass.OOM, [describe_out_of_memory(cause)]
     if is_disk_full(cause):
@@ -252,4 +272,4 @@ def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str
 
 
 def _ranks(failures: Iterable[Failure]) -> tuple[int, ...]:
-    return tuple(sorted({f.rank for f in failures if f.rank >= 0}))
+    return tuple(sorted({failure.rank for failure in failures if failure.rank >= 0}))

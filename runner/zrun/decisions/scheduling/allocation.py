@@ -24,6 +24,7 @@ class ResourceRequest:
     """The resources needed on each node."""
     least: int
     most: int
+    """`least` and `most` are the job's range of nodes."""
     hungry: bool
     """The job has no active attempt and is waiting for nodes."""
     settled: Mapping[str, Devices] = field(default_factory=dict)
@@ -50,14 +51,24 @@ def allocate(capacities: Sequence[NodeCapacity], claims: Sequence[ResourceReques
 
 
 class _Allocator:
+    """One pass over all jobs' requests, in the order of submission.
+
+    It begins with what the jobs occupy. Each job without an attempt then gets at least its minimum, or waits. The first
+    that waits gets a reservation, so that smaller jobs cannot starve it. Only if none waits are further nodes offered
+    for growth and as spares.
+    """
+
     def __init__(self, capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
         self._capacities = capacities
         self._claims = claims
         self._left = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
+        """What is still free on each node."""
         for claim in claims:
             _deduct_occupied(claim, self._left)
         self._given = {claim.job: dict(claim.settled) for claim in claims}
+        """The nodes that each job has been given so far."""
         self._first: _Reservation | None = None
+        """The reservation of the first waiting job."""
 
     def run(self) -> dict[str, JobAllocation]:
         waiting = [claim for claim in self._claims if claim.hungry and not self._try_allocate(claim)]
@@ -66,6 +77,7 @@ class _Allocator:
                 self._grant(claim, claim.most + claim.spares)
         elif len(waiting) == 1:  # offer a partial allocation, so that the job can report what is missing
             self._grant(waiting[0], waiting[0].most)
+
         why = {claim.job: self._explain_wait(claim) for claim in waiting}
         return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._given.items()}
 
@@ -74,24 +86,25 @@ class _Allocator:
 
         The first job that must wait for others gets a reservation.
         """
-        here = [node for node in self._given[claim.job] if node in self._left and node not in claim.spoiled]
+        held_nodes = [node for node in self._given[claim.job] if node in self._left and node not in claim.spoiled]
         free = self._free(claim)
-        if len(here) + len(free) >= claim.least:
+        if len(held_nodes) + len(free) >= claim.least:
             self._grant(claim, claim.most, free)
             return True
+
         if self._first is None:
             later = self._claims[self._claims.index(claim) + 1 :]
-            reserved = _Reservation(claim, self._capacities, later)
-            self._first = reserved if reserved.is_satisfiable else None
+            reservation = _Reservation(claim, self._capacities, later)
+            self._first = reservation if reservation.is_satisfiable else None
         return False
 
     def _free(self, claim: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
-        given = self._given[claim.job]
+        job_nodes = self._given[claim.job]
         good = [
             node
             for node, left in self._left.items()
-            if not left.alone and node not in given and not self._obstacle(claim, left)
+            if not left.alone and node not in job_nodes and not self._obstacle(claim, left)
         ]
         return sorted(good, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
 
@@ -105,19 +118,24 @@ class _Allocator:
         )
 
     def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
-        given = self._given[claim.job]
+        """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
+        job_nodes = self._given[claim.job]
         most += len(claim.spoiled)
-        if len(given) >= most:
+        if len(job_nodes) >= most:
             return
+
         for node in self._free(claim) if free is None else free:
-            if len(given) >= most:
+            if len(job_nodes) >= most:
                 return
             left = self._left[node]
             if self._first is not None and self._first.forbids(claim, node):
                 continue  # the nodes just taken have made this one necessary for the reservation
-            before = claim.offered.get(node)
-            same = before if before is not None and set(before) <= set(left.free) else None
-            given[node] = left.take(claim.job, claim.need, same)
+
+            offered_devices = claim.offered.get(node)
+            devices = (
+                offered_devices if offered_devices is not None and set(offered_devices) <= set(left.free) else None
+            )
+            job_nodes[node] = left.take(claim.job, claim.need, devices)
             if self._first is not None:
                 self._first.record_allocation(claim, node)
 
@@ -143,10 +161,13 @@ class _Reservation:
             for capacity in capacities
             if capacity.returning or not capacity.closed
         }
+
         self._usable = self._usable_nodes()
-        for one in later:
-            _deduct_occupied(one, self._left)
+        """The nodes on which the job would fit if they were empty."""
+        for later_claim in later:
+            _deduct_occupied(later_claim, self._left)
         self._open = self._usable_nodes()
+        """Those on which it fits beside the later jobs."""
         taken = sorted(self._usable - self._open, key=lambda node: (len(self._left[node].jobs), node))
         self._awaited = set(taken[: max(0, claim.least - len(self._open))])
         """Needed nodes that later jobs already occupy. No further job may start on them."""
@@ -165,10 +186,12 @@ class _Reservation:
         return len(self._usable) >= self._claim.least
 
     def forbids(self, claim: ResourceRequest, node: str) -> str:
+        """Return why this request may not take the node, or "" if it may."""
         if claim.job != self._claim.job and node in self._awaited:
             return f"reserved for {self._claim.job}, which was submitted first"
         if claim.job == self._claim.job or node not in self._open or len(self._open) > self._claim.least:
             return ""
+
         left = self._left[node]
         trial = FreeCapacity(left.capacity, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
         trial.take(claim.job, claim.need)

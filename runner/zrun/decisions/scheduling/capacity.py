@@ -50,18 +50,20 @@ class FreeCapacity:
         """Return why the request does not fit on the node, or "" if it does."""
         if self.jobs and (self.alone or need == WHOLE_NODE):
             return f"{', '.join(self.jobs)} {'has exclusive use' if self.alone else 'is using it'}"
-        short: list[str] = []
+
+        shortages: list[str] = []
         if need.gpus is None and len(self.free) < self.capacity.gpus:
-            short.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
+            shortages.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
         elif need.gpus is not None and need.gpus > len(self.free):
-            short.append(f"{len(self.free)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
-        for name, asked, has, left in (
+            shortages.append(f"{len(self.free)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
+
+        for name, requested, total, left in (
             ("memory", need.memory_bytes, self.capacity.memory_bytes, self.memory_bytes),
             ("shared memory", need.shm_bytes, self.capacity.shm_bytes, self.shm_bytes),
         ):
-            if asked and has and asked > left:
-                short.append(f"{left / GIB:.4g} GiB of {name} left, {asked / GIB:.4g} requested")
-        return "; ".join(short)
+            if requested and total and requested > left:
+                shortages.append(f"{left / GIB:.4g} GiB of {name} left, {requested / GIB:.4g} requested")
+        return "; ".join(shortages)
 
     def take(self, job: str, need: Resources, devices: Devices = None) -> Devices:
         """Allocate resources to a job and return its GPUs. `devices` are the GPUs that it already holds."""

@@ -36,21 +36,21 @@ class PairResult:
 
     @property
     def passed(self) -> bool:
-        return all(one.stage == "done" for one in self.outcomes)
+        return all(outcome.stage == "done" for outcome in self.outcomes)
 
     @property
     def failed(self) -> bool:
         """A test that did not start on both nodes has neither passed nor failed."""
-        return not self.passed and all(one.stage != "startup" for one in self.outcomes)
+        return not self.passed and all(outcome.stage != "startup" for outcome in self.outcomes)
 
     @property
     def bytes_per_s(self) -> int:
         """0 if the pair has not passed or has not measured it."""
-        return max(one.bytes_per_s for one in self.outcomes) if self.passed else 0
+        return max(outcome.bytes_per_s for outcome in self.outcomes) if self.passed else 0
 
     @property
     def problem(self) -> str:
-        return min(self.outcomes, key=lambda one: one.progress).describe()
+        return min(self.outcomes, key=lambda outcome: outcome.progress).describe()
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,10 +97,13 @@ def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pa
     slow = _in_slow_pairs(results)
     good = [node for node in nodes if node in passed and node not in slow]
     suspects = [node for node in nodes if node not in passed] + slow
+
     if _needs_all_pairs(nodes, results):
         suspects *= len(good)
     if good:
         return list(zip(good * _MAX_PAIRS_PER_NODE, suspects, strict=False))
+
+    # No node has done well, so each tries its other neighbour.
     if len(nodes) < 3:
         return []
     shifted = [*nodes[1:], nodes[-1], nodes[0]] if len(nodes) % 2 else [*nodes[1:], nodes[0]]
@@ -125,6 +128,7 @@ def _find_slow(results: Sequence[PairResult]) -> dict[str, str]:
             first, second = result.nodes
             partners.setdefault(first, {})[second] = result.bytes_per_s
             partners.setdefault(second, {})[first] = result.bytes_per_s
+
     best = {node: max(measured.values()) for node, measured in partners.items()}
     usual = median_high(best.values()) if best else 0
     below = {node for node in best if SLOW_FACTOR * best[node] < usual}
@@ -139,18 +143,21 @@ def _find_slow(results: Sequence[PairResult]) -> dict[str, str]:
 def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdict:
     """Return the verdict for the results of both rounds."""
     passed = {node for result in results if result.passed for node in result.nodes}
-    computed = any(one.stage in {"all-reduce", "done"} for result in results for one in result.outcomes)
+    # A failed computation counts against a node only if some node has got past that stage.
+    computed = any(outcome.stage in {"all-reduce", "done"} for result in results for outcome in result.outcomes)
+
     faulty: dict[str, str] = {}
     problems = dict.fromkeys(nodes, "it had no partner")
     for result in results:
-        for node, partner, own in zip(result.nodes, result.nodes[::-1], result.outcomes, strict=True):
+        for node, partner, own_outcome in zip(result.nodes, result.nodes[::-1], result.outcomes, strict=True):
             if node in passed:
                 continue
             problems[node] = f"with {partner}, {result.problem}"
-            if own.stage == "compute" and computed:
-                faulty[node] = own.describe()
-            elif result.failed and partner in passed and all(one.stage != "compute" for one in result.outcomes):
+            if own_outcome.stage == "compute" and computed:
+                faulty[node] = own_outcome.describe()
+            elif result.failed and partner in passed and all(outcome.stage != "compute" for outcome in result.outcomes):
                 faulty[node] = problems[node]
+
     return CheckVerdict(
         [node for node in nodes if node in passed],
         faulty,
@@ -183,14 +190,16 @@ class PairTest:
     def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
         """Set the result once no further answer can change it."""
         awaited = [node for node in self.nodes if node not in self.outcomes]
-        failure = next((one for one in self.outcomes.values() if one.stage != "done"), None)
+        failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
         void = failure is not None and failure.stage == "startup"
+
         if failure is not None and self.reducing.keys() >= set(awaited):  # the other waits for a partner that is gone
             missing = CheckOutcome("all-reduce", failure.error)
         elif awaited and not void and now < self.deadline and all(map(is_present, awaited)):
             return
         else:
             missing = _NO_ANSWER
+
         first, second = (self.outcomes.get(node, missing) for node in self.nodes)
         self.result = PairResult(self.nodes, (first, second))
 
@@ -221,16 +230,20 @@ class Check:
         self._begin_round(first_round(nodes), now)
 
     def poll(self, now: float, is_present: Callable[[str], bool] = lambda _: True) -> CheckVerdict | None:
+        """Advance the check, and return its verdict, or None while it goes on."""
         for test in self.tests:
             if test.result is None:
                 test.settle(now, is_present)
+
         results = [test.result for test in self.tests if test.result is not None]
         running = [test for test in self.tests if test.result is None]
         if running and self._round == ROUNDS and self._are_nodes_cleared(results):
             running = [test for test in running if test.reducing_s(now) is not None]  # only a link is in question
+
         limit_s = self._overdue_after_s()
         if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
             return None
+
         if self._round < ROUNDS:
             self._begin_round(second_round(self._nodes, results), now)
             return self.poll(now, is_present)
@@ -246,12 +259,12 @@ class Check:
         self.tests += [PairTest(pair, now + round_limit_s(self._timeout_s)) for pair in pairs]
 
     def _overdue_after_s(self) -> float | None:
-        """Return None until half of the first round's pairs have passed."""
+        """Return the time after which an all-reduce is overdue; None until half of the first round has passed."""
         passed = (test for test in self.tests if test.result is not None and test.result.passed)
-        took = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
-        if self._can_replace is None or not took or 2 * len(took) < len(self._nodes) // 2:
+        durations_s = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
+        if self._can_replace is None or not durations_s or 2 * len(durations_s) < len(self._nodes) // 2:
             return None
-        return max(OVERDUE_S, OVERDUE_FACTOR * max(took))
+        return max(OVERDUE_S, OVERDUE_FACTOR * max(durations_s))
 
     def _set_aside(
         self, certain: CheckVerdict, results: Sequence[PairResult], overdue: Sequence[PairTest], limit_s: float
@@ -259,6 +272,7 @@ class Check:
         """Return the verdict if the job can do without every node that the overdue tests could still blame."""
         late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
         worst = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
+
         undecided = any(node in worst.unclear for test in overdue for node in test.nodes)
         if undecided or self._can_replace is None or not self._can_replace(worst.faulty):
             return None

@@ -53,7 +53,7 @@ class NodeRegistry:
     def handle(self, event: Event, now: float) -> None:
         match event:
             case JoinAllowed():
-                self.invitations = {digest: one for digest, one in self.invitations.items() if one.until > now}
+                self.invitations = {digest: token for digest, token in self.invitations.items() if token.until > now}
                 self.invitations[event.digest] = JoinToken(now + event.valid_s)
             case NodeJoined():
                 if event.digest in self.invitations:
@@ -69,7 +69,7 @@ class NodeRegistry:
     def strike(self, node: str, why: str, now: float, *, hardware: bool = False) -> None:
         """Record a fault, and quarantine the node after a hardware fault or STRIKES faults within WITHIN_S."""
         conduct = self.conduct.setdefault(node, FaultHistory())
-        conduct.strikes = [one for one in conduct.strikes if one[0] > now - WITHIN_S] + [(now, why)]
+        conduct.strikes = [strike for strike in conduct.strikes if strike[0] > now - WITHIN_S] + [(now, why)]
         conduct.hardware = hardware
         if (hardware or len(conduct.strikes) >= STRIKES) and now >= conduct.until:
             conduct.until = now + min(QUARANTINE_S * 2**conduct.times, LONGEST_S)

@@ -1,4 +1,8 @@
-"""Finds that a job's ranks spend much of their time waiting for data."""
+"""Finds that a job's ranks spend much of their time waiting for data.
+
+It reads the ranks' time accounts, which are running totals, so the difference of two readings is what was spent between
+them. `Part.DATA` is the wait for batches, and `Part.WORKERS` that for the loader's workers at an epoch's start.
+"""
 
 from collections import deque
 from collections.abc import Mapping
@@ -51,22 +55,26 @@ class DataWaitDetector:
             self._origin = last
             self._readings.append(last)
             self._epoch_starts.append(last)
+
         half_s = min(MAX_HALF_S, max(MIN_HALF_S, last.mean.total_s / 4))
         latest = last.mean.since(self._readings[-1].mean)
         if latest.steps < 1 or latest.total_s < half_s / _READINGS_PER_HALF / 2:
             return []
         self._readings.append(last)
+
         begins_epoch = latest.share(Part.WORKERS) >= MIN_SHARE / 2
         if begins_epoch:
             self._epoch_starts.append(last)
         if begins_epoch and self._starts_slowly(self._origin, last):
             return _if_widespread(self._origin, last, loader)
+
         middle = self._before(last, half_s)
         first = middle and self._before(middle, half_s)
         if middle is None or first is None:
             return []
         earlier = middle.mean.since(first.mean).share(Part.DATA)
         later = last.mean.since(middle.mean).share(Part.DATA)
+
         if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
             return [_WITHDRAWN]
         is_high = min(earlier, later, latest.share(Part.DATA)) >= MIN_SHARE
@@ -93,9 +101,10 @@ def _data_s(account: Account) -> float:
 
 
 def _if_widespread(first: _Reading, last: _Reading, loader: LoaderInfo | None) -> list[Finding]:
+    """Return the finding for this stretch, unless the wait is that of only a few ranks."""
     stretch = last.mean.since(first.mean)
-    of_most_s = median_low(end - begin for begin, end in zip(first.data_s, last.data_s, strict=True))
-    return [_describe(stretch, first.mean.steps, loader)] if of_most_s >= _data_s(stretch) / 2 else []
+    median_wait_s = median_low(end - begin for begin, end in zip(first.data_s, last.data_s, strict=True))
+    return [_describe(stretch, first.mean.steps, loader)] if median_wait_s >= _data_s(stretch) / 2 else []
 
 
 def _describe(stretch: Account, first_step: float, loader: LoaderInfo | None) -> Finding:
@@ -105,6 +114,7 @@ def _describe(stretch: Account, first_step: float, loader: LoaderInfo | None) ->
     text = f"ranks wait for data {share:.0%} of the time"
     if mostly_workers:
         text += ", mostly at the start of each epoch"
+
     evidence: dict[str, object] = {
         "share": round(share, 3),
         "epoch_start_share": round(for_workers, 3),

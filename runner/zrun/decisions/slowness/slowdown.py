@@ -64,12 +64,13 @@ class SlowdownDetector:
         """Take the mean of the ranks' accounts, and return new findings and withdrawals."""
         if not self._add_window(mean) or len(self._windows) < RECENT_WINDOWS:
             return []
+
         earlier = [window.level for window in self._windows[:-RECENT_WINDOWS]]
         recent = [window.level for window in self._windows[-RECENT_WINDOWS:]]
-        found = self._withdraw_recovered(median(recent))
+        findings = self._withdraw_recovered(median(recent))
         if len(earlier) >= MIN_EARLIER_WINDOWS and _has_changed(earlier, recent):
-            found += self._take_change(median(earlier), median(recent))
-        return found
+            findings += self._take_change(median(earlier), median(recent))
+        return findings
 
     def _add_window(self, mean: Account) -> bool:
         last = self._last = self._last or mean
@@ -78,6 +79,7 @@ class SlowdownDetector:
         window_s = min(MAX_WINDOW_S, max(MIN_WINDOW_S, mean.total_s / _WINDOWS_PER_ATTEMPT))
         if spent.steps < MIN_WINDOW_STEPS or training_s < window_s:
             return False
+
         self._last = mean
         self._windows.append(_Window(last.steps, spent, math.log(training_s / spent.steps)))
         if len(self._windows) > _MAX_EARLIER_WINDOWS + 2 * RECENT_WINDOWS:
@@ -86,16 +88,18 @@ class SlowdownDetector:
         return True
 
     def _withdraw_recovered(self, level: float) -> list[Finding]:
-        recovered = [one for one in self._reported if level - one.usual_level < math.log(RECOVERED_FACTOR)]
-        self._reported = [one for one in self._reported if one not in recovered]
-        return [Finding("slow", CODE, "", subject=one.finding.subject, over=True) for one in recovered]
+        recovered = [report for report in self._reported if level - report.usual_level < math.log(RECOVERED_FACTOR)]
+        self._reported = [report for report in self._reported if report not in recovered]
+        return [Finding("slow", CODE, "", subject=report.finding.subject, over=True) for report in recovered]
 
     def _take_change(self, usual: float, now: float) -> list[Finding]:
+        """Adopt the new level as the usual one, and return a finding if it is slower."""
         windows = self._windows
         first = _first_changed([window.level for window in windows], usual, now)
         before = windows[:first]
         self._windows = windows[first + 1 :]  # the first may hold steps of both speeds
         self.steady_since = _step_of_change(windows[first - 1 : first + 1], math.exp(usual), math.exp(now))
+
         if now < usual:
             return []
         finding = _describe(self.steady_since, before, self._windows)
@@ -108,6 +112,7 @@ def _has_changed(earlier: Sequence[float], recent: Sequence[float]) -> bool:
     change = median(recent) - usual
     if abs(change) < math.log(MIN_FACTOR):
         return False
+
     changed = sum((level - usual) / change > 1 / 2 for level in recent)
     error = math.hypot(_error_of_median(earlier), _error_of_median(recent))
     pooled_error = _error_of_median([*earlier, *recent]) * math.sqrt(1 + len(recent) / len(earlier))
@@ -122,6 +127,7 @@ def _error_of_median(levels: Sequence[float]) -> float:
 
 def _first_changed(levels: Sequence[float], usual: float, now: float) -> int:
     """Return the index that best separates the old level from the new one. It is neither the first nor the last."""
+    # A window votes -1 at the old level and +1 at the new one, so the running sum is lowest at the change.
     votes = [max(-1.0, min(1.0, 2 * (level - usual) / (now - usual) - 1)) for level in levels]
     votes_before = list(accumulate(votes, initial=0.0))
     return min(range(1, len(levels) - RECENT_WINDOWS // 2), key=votes_before.__getitem__)
@@ -147,6 +153,7 @@ def _describe(step: int, before: Sequence[_Window], after: Sequence[_Window]) ->
     now = _per_step(after)
     usual_s = sum(usual.values())
     now_s = sum(now.values())
+
     part = max(now, key=lambda name: now[name] - usual[name])
     label = "the time of reads that may overlap GPU work" if part == "unknown" else LABELS[part]
     text = (

@@ -11,11 +11,15 @@ from zrun.wire.report import Protection
 
 
 class SlownessWatch:
-    """The detectors compare readings of the same ranks, so they start over if the ranks or their accounts do."""
+    """Passes the ranks' latest time accounts to each detector, and gathers their findings.
+
+    An account has a rank's running totals of where its time has gone. The detectors compare readings of the same ranks,
+    so they start over if the set of ranks changes or the totals go backwards.
+    """
 
     def __init__(self) -> None:
         self.mean: Account | None = None
-        """Of the typical ranks' latest accounts."""
+        """The mean of the typical ranks' latest accounts."""
         self.spent: Account | None = None
         """What those ranks have spent between the last two looks."""
         self._accounts: Mapping[int, Account] = {}

@@ -89,8 +89,10 @@ def itemize_cost(cost: IncidentCost | None) -> str:
     if not cost:
         return ""
     seconds = cast("Mapping[str, float | None]", cost)
-    shown = {label: seconds[key] for key, label in COST_PARTS.items()}
-    return ", ".join(f"{label} {'unknown' if s is None else format_duration(s)}" for label, s in shown.items())
+    parts = {label: seconds[key] for key, label in COST_PARTS.items()}
+    return ", ".join(
+        f"{label} {'unknown' if part_s is None else format_duration(part_s)}" for label, part_s in parts.items()
+    )
 
 
 def describe_skipped(entry: str) -> str:

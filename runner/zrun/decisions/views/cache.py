@@ -23,33 +23,41 @@ class ViewCache:
 
     def incidents(self, job: Job, wall_clock: WallClock) -> list[IncidentSummary]:
         listed = [incident for incident in job.incidents if not _was_healthy_pause(incident)]
-        return [self._incidents.get(i.number) or self._incident(job, i, wall_clock) for i in listed]
+        return [
+            self._incidents.get(incident.number) or self._incident(job, incident, wall_clock) for incident in listed
+        ]
 
     def attempts(self, job: Job, now: float | None, wall_clock: WallClock) -> list[AttemptStatus]:
-        ended = {i.attempt: i for i in job.incidents if not i.suspicion}
-        """The newest incident of each attempt is the one that ended it."""
-        return [self._attempts.get(a.number) or self._attempt(job, a, ended, now, wall_clock) for a in job.attempts]
+        # The newest incident of each attempt is the one that ended it.
+        ended = {incident.attempt: incident for incident in job.incidents if not incident.suspicion}
+        return [
+            self._attempts.get(attempt.number) or self._attempt(job, attempt, ended, now, wall_clock)
+            for attempt in job.attempts
+        ]
 
     def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
-        built = incident_summary(job, incident, wall_clock)
+        view = incident_summary(job, incident, wall_clock)
         if _final(job, incident.attempt):
-            self._incidents[incident.number] = built
-        return built
+            self._incidents[incident.number] = view
+        return view
 
     def _attempt(
         self, job: Job, attempt: AttemptRecord, ended: Mapping[int, Incident], now: float | None, wall_clock: WallClock
     ) -> AttemptStatus:
-        built: AttemptStatus = {
+        view: AttemptStatus = {
             **attempt_summary(job, attempt, now, wall_clock),
             "ends": rank_exits_view(attempt, ended.get(attempt.number)),
         }
         if _final(job, attempt.number):
-            self._attempts[attempt.number] = built
-        return built
+            self._attempts[attempt.number] = view
+        return view
 
 
 def _was_healthy_pause(incident: Incident) -> bool:
-    """The suspect was working and then continued. Events of zrun 0.1.0 carry no timeout, and stay listed."""
+    """Return whether the suspect was working and then continued, so that the incident is not worth listing.
+
+    Events of zrun 0.1.0 carry no timeout, and stay listed.
+    """
     suspected = incident.suspected
     return (
         suspected is not None
@@ -70,6 +78,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
     end = attempt.ended_at if attempt.ended_at is not None else now
     resumed = _resumed(attempt)
     is_refused = attempt.incident is not None and job.incidents[attempt.incident - 1].fault is FaultClass.REFUSAL
+
     return {
         "attempt": attempt.number,
         "outcome": "refused" if is_refused else attempt.outcome,

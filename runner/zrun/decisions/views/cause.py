@@ -36,6 +36,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
         return "", []
     if verdict.paths:
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
+
     evidence = gather(job, incident, verdict)
     failure = verdict.failure
     attempt = job.find_attempt(incident.attempt)
@@ -43,6 +44,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     if nodes and attempt is not None and len(attempt.nodes) > 1:
         on_nodes = f" on node{'s' if len(nodes) > 1 else ''} {format_list(nodes, 4)}"
     who = f"{format_ranks(verdict.alike)}{on_nodes}"
+
     reasons = [reason for reason in verdict.because if not restates_cause(reason)]
     sentence = None
     if failure is not None and verdict.rank is not None and evidence.cause in _EXHAUSTED:
@@ -55,6 +57,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
         sentence = _describe_crash(who, failure, evidence)
     elif verdict.fault is FaultClass.PREEMPTION:
         sentence = f"preemption of {_without_ids(incident.headline)}"
+
     return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
 
 
@@ -80,15 +83,16 @@ def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
 
 def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | None:
     if failure.exception:
-        what = f"raised {failure.describe()}"
+        predicate = f"raised {failure.describe()}"
     elif failure.kind is FailureKind.SIGNALED:
-        what = f"{'were' if who.startswith('ranks') else 'was'} {failure.describe()}"
+        predicate = f"{'were' if who.startswith('ranks') else 'was'} {failure.describe()}"
     elif failure.kind is FailureKind.EXITED:
-        what = failure.describe()
+        predicate = failure.describe()
     else:
         return None
+
     during = _DURING.get(evidence.when)
-    return f"{during.lstrip()}, {who} {what}" if during else f"{who} {what}"
+    return f"{during.lstrip()}, {who} {predicate}" if during else f"{who} {predicate}"
 
 
 def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
@@ -101,6 +105,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
         if Sign.WORKING in evidence.signs:
             return f"{format_ranks_with(verdict.alike, 'was', 'were')} still working when {timeout} ran out"
         return f"{who} kept the others waiting until {timeout}"
+
     if stall is None:
         return None
     if verdict.rank is None or stall.kind not in _ABSENT:

@@ -68,28 +68,31 @@ class LiveReports:
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     """Return the job's live status at machine time `now`."""
-    seen = pace(reports.blocks)
-    named = hung_ranks(job)
+    job_pace = pace(reports.blocks)
+    hung = hung_ranks(job)
     world = job.current.world or 0 if job.current is not None and not job.over else 0
+
     return {
         "job": job.job,
         "state": job.state.value,
         "reason": truncate_strings(job.reason),
         "attempt": job.attempt,
-        "step": reached_step(job, seen.step),
+        "step": reached_step(job, job_pace.step),
         "total_steps": reports.total_steps or None,
-        "step_s": round(seen.step_s, 6) or None,
-        "goodput": goodput(job, now, seen.completed, reports.standstill, reports.saves),
-        "spent": time_by_cause(job, now, seen.completed, reports.standstill, reports.saves),
+        "step_s": round(job_pace.step_s, 6) or None,
+        "goodput": goodput(job, now, job_pace.completed, reports.standstill, reports.saves),
+        "spent": time_by_cause(job, now, job_pace.completed, reports.standstill, reports.saves),
         **overdue_view(job, now, reports.standstill),
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
-        "memory_copy": next((c for c in checkpoints_view(job, reports.copies) if c["tier"] == "memory"), None),
+        "memory_copy": next(
+            (checkpoint for checkpoint in checkpoints_view(job, reports.copies) if checkpoint["tier"] == "memory"), None
+        ),
         "resume_point": resume_point_view(
             job, common_snapshot_step(reports.copies), reports.missing_mirrors, reports.mirrored_step
         ),
-        "ranks": (ranks := ranks_view(reports.blocks, named, world, over=job.over, blamed=_root_cause_ranks(job))),
+        "ranks": (ranks := ranks_view(reports.blocks, hung, world, over=job.over, blamed=_root_cause_ranks(job))),
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
@@ -105,9 +108,9 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "submitted": wall_clock(job.submitted_at),
         "submitted_at_s": round(job.submitted_at, 3),
         "restarts": restarts_view(job),
-        "attempts": [attempt_summary(job, a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
+        "attempts": [attempt_summary(job, attempt, None, wall_clock) for attempt in job.attempts[-_MOST_ATTEMPTS:]],
         "attempts_total": len(job.attempts),
-        "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
+        "incidents": [_truncate_incident(job, incident, wall_clock) for incident in job.incidents[-_MOST_INCIDENTS:]],
         "incidents_total": len(job.incidents),
         "checkpoints": checkpoints_view(job, ()),
         "script_checkpoint": script_checkpoint(job),
@@ -125,13 +128,20 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     """Group an attempt's identical rank exits, root cause first. Raises IndexError for an unknown attempt."""
     if (attempt := job.find_attempt(number)) is None:
         raise IndexError(number)
-    decisive = next((i for i in reversed(job.incidents) if i.attempt == number and not i.suspicion), None)
+    decisive = next(
+        (incident for incident in reversed(job.incidents) if incident.attempt == number and not incident.suspicion),
+        None,
+    )
+
     shared = ExitStatus.__annotations__
     groups: dict[tuple[Any, ...], ExitGroup] = {}
     for end in rank_exits_view(attempt, decisive):
         key = (not end["cause"], end["exit_code"], end["signal"], end["reason"])
-        same = groups.setdefault(key, cast("ExitGroup", {**{k: v for k, v in end.items() if k in shared}, "ranks": []}))
-        same["ranks"].append(end["rank"])
+        group = groups.setdefault(
+            key, cast("ExitGroup", {**{name: value for name, value in end.items() if name in shared}, "ranks": []})
+        )
+        group["ranks"].append(end["rank"])
+
     return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]
 
 
@@ -139,22 +149,26 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     """Return `count` ranks starting at `first`. Secondary failures are shown as absent, not failed."""
     blamed = _root_cause_ranks(job)
     hung = hung_ranks(job)
-    result = []
+    views = []
     for block, row in select_rows(reports.blocks, first, count):
-        at = reports.standings(block.node).get(row.rank, ())
-        rank = rank_view(row, block.heard_s, "", at, hung, reports.standstill.limit_s, over=job.over)
+        positions = reports.standings(block.node).get(row.rank, ())
+        rank = rank_view(row, block.heard_s, "", positions, hung, reports.standstill.limit_s, over=job.over)
         view: PlacedRank = {"node": block.node, **rank}
         if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
-        result.append(view)
-    return result
+        views.append(view)
+    return views
 
 
 def _root_cause_ranks(job: Job) -> list[int] | None:
     """Return the root cause of the latest attempt's failure, or else the ranks that failed unasked; None if unknown."""
-    found = (i.verdict.alike for i in reversed(job.incidents) if i.attempt == job.attempt and i.verdict is not None)
+    causes = (
+        incident.verdict.alike
+        for incident in reversed(job.incidents)
+        if incident.attempt == job.attempt and incident.verdict is not None
+    )
     ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
-    if cause := next(found, ()):
+    if cause := next(causes, ()):
         exited = {end.rank for end in ends if end.kind is FailureKind.EARLY}
         return [rank for rank in cause if rank not in exited]
     return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None
@@ -166,13 +180,13 @@ def _json_safe(value: Any) -> Any:
 
 
 def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> TruncatedIncident:
-    result = incident_summary(job, incident, wall_clock)
+    summary = incident_summary(job, incident, wall_clock)
     return {
-        **result,
-        "ranks": result["ranks"][:_MOST_RANKS],
-        "followed": result["followed"][:_MOST_RANKS],
-        "nodes": result["nodes"][:_MOST_RANKS],
-        "paths": [{**path, "ranks": path["ranks"][:_MOST_RANKS]} for path in result["paths"][:_MOST_RANKS]],
-        "followed_total": len(result["followed"]),
+        **summary,
+        "ranks": summary["ranks"][:_MOST_RANKS],
+        "followed": summary["followed"][:_MOST_RANKS],
+        "nodes": summary["nodes"][:_MOST_RANKS],
+        "paths": [{**path, "ranks": path["ranks"][:_MOST_RANKS]} for path in summary["paths"][:_MOST_RANKS]],
+        "followed_total": len(summary["followed"]),
         "last_lines": [],
     }

@@ -32,14 +32,14 @@ class StatusView(JobStatus):
     """Decides the exit code of a status without `exit_code`."""
 
 
-def decode(shape: type[_View], found: object) -> _View:
-    """Return a copy of the JSON value `found` that has every key of the TypedDict `shape`, at every level."""
-    return cast("_View", _decoder(cast("Any", shape))(found))
+def decode(shape: type[_View], data: object) -> _View:
+    """Return a copy of the JSON value `data` that has every key of the TypedDict `shape`, at every level."""
+    return cast("_View", _decoder(cast("Any", shape))(data))
 
 
-def decode_status(found: object) -> StatusView:
+def decode_status(data: object) -> StatusView:
     """Decode a status object or the contents of verdict.json."""
-    return decode(StatusView, found)
+    return decode(StatusView, data)
 
 
 def last_attempt(status: JobStatus) -> AttemptStatus:
@@ -57,8 +57,9 @@ def _decoder(shape: Any) -> _Decoder:
     """Build the function that turns any JSON value into one of type `shape`."""
     origin = get_origin(shape)
     arguments = get_args(shape)
+
     if shape is Any:
-        return lambda found: found
+        return lambda data: data
     if is_typeddict(shape):
         return _view_decoder(shape)
     if origin in (NotRequired, Annotated):
@@ -66,20 +67,21 @@ def _decoder(shape: Any) -> _Decoder:
     if origin is list:
         return _list_decoder(arguments[0])
     if origin is dict:
-        entry = _decoder(arguments[1])
-        return lambda found: {key: entry(value) for key, value in found.items()} if isinstance(found, dict) else {}
+        decode_entry = _decoder(arguments[1])
+        return lambda data: {key: decode_entry(value) for key, value in data.items()} if isinstance(data, dict) else {}
     if origin in (Union, UnionType):
         return _union_decoder(arguments)
+
     accepted = _json_types(shape)
     blank = shape()
-    return lambda found: found if isinstance(found, accepted) else blank
+    return lambda data: data if isinstance(data, accepted) else blank
 
 
 def _view_decoder(shape: Any) -> _Decoder:
     fields = [(key, _decoder(field), _if_absent(field)) for key, field in shape.__annotations__.items()]
 
-    def decode_view(found: object) -> dict[str, Any]:
-        view = dict(found) if isinstance(found, dict) else {}
+    def decode_view(data: object) -> dict[str, Any]:
+        view = dict(data) if isinstance(data, dict) else {}
         for key, decode_field, absent in fields:
             if absent is not None and key not in view:
                 view[key] = view[absent.same_as] if absent.same_as else absent.value
@@ -94,8 +96,8 @@ def _list_decoder(item_shape: Any) -> _Decoder:
     accepted = _json_types(item_shape)
     decode_item = _decoder(item_shape)
 
-    def decode_list(found: object) -> list[Any]:
-        items = found if isinstance(found, list | tuple) else ()
+    def decode_list(data: object) -> list[Any]:
+        items = data if isinstance(data, list | tuple) else ()
         return [decode_item(item) for item in items if isinstance(item, accepted)]
 
     return decode_list
@@ -105,10 +107,10 @@ def _union_decoder(members: tuple[Any, ...]) -> _Decoder:
     choices = [(_json_types(member), _decoder(member)) for member in members if member is not NoneType]
     blank = None if NoneType in members else members[0]()
 
-    def decode_member(found: object) -> Any:
+    def decode_member(data: object) -> Any:
         for accepted, decode_choice in choices:
-            if isinstance(found, accepted):
-                return decode_choice(found)
+            if isinstance(data, accepted):
+                return decode_choice(data)
         return blank
 
     return decode_member

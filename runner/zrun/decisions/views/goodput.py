@@ -1,4 +1,8 @@
-"""Computes a job's goodput and breaks its time down by cause."""
+"""Computes a job's goodput and breaks its time down by cause.
+
+Goodput is the share of the time since submission that went into steps that were not lost. The job records its time in
+each stage. Hangs, saves and steps that a restart had to repeat are then subtracted from the time in RUNNING.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -36,12 +40,13 @@ def goodput(
     that were not lost. `completed` is the latest attempt's last completed step, according to its ranks.
     """
     end = job.ended_at if job.ended_at is not None else now
-    whole = end - job.submitted_at
-    if whole <= 0 or not any(map(_has_steps, job.attempts)):
+    total_s = end - job.submitted_at
+    if total_s <= 0 or not any(map(_has_steps, job.attempts)):
         return None
+
     trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill) - _total_saving_s(job, saves)
     productive = min(trained, _total_productive_s(job, end, completed, standstill, saves))
-    return round(min(1.0, max(0.0, productive / whole)), 4)
+    return round(min(1.0, max(0.0, productive / total_s)), 4)
 
 
 def time_by_cause(
@@ -59,6 +64,7 @@ def time_by_cause(
     unseen = _unseen_s(job, end)
     saving = _total_saving_s(job, saves)
     productive = _total_productive_s(job, end, completed, standstill, saves)
+
     for cause, seconds in (
         ("hang", hung),
         ("unseen", unseen),
@@ -136,23 +142,28 @@ def _total_productive_s(job: Job, end: float, completed: int, standstill: Stands
         until = end if attempt.ended_at is None else attempt.ended_at
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
     productive = (
-        _productive_s(job.attempts, at, end, completed, hung.get(one.number, 0.0) + saves.get(one.number, 0.0))
-        for at, one in enumerate(job.attempts)
+        _productive_s(
+            job.attempts, index, end, completed, hung.get(attempt.number, 0.0) + saves.get(attempt.number, 0.0)
+        )
+        for index, attempt in enumerate(job.attempts)
     )
     return sum(productive)
 
 
 def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, idle_s: float) -> float:
+    """Return an attempt's training time, scaled by the share of its steps that the next resume has kept."""
     attempt = attempts[index]
     if attempt.started_at is None or not _has_steps(attempt):
         return 0.0
-    last = index == len(attempts) - 1
-    reached = max(attempt.completed, completed if last else 0)
+
+    is_latest = index == len(attempts) - 1
+    reached = max(attempt.completed, completed if is_latest else 0)
     seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - idle_s)
     first = (attempt.first_step or 1) - 1
-    done = reached - first
-    if last or done <= 0:
+    steps = reached - first
+    if is_latest or steps <= 0:
         return seconds
+
     origins = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
-    after = next((step for step in origins if step is not None), reached)
-    return seconds * max(0.0, min(1.0, (after - first) / done))
+    resumed_step = next((step for step in origins if step is not None), reached)
+    return seconds * max(0.0, min(1.0, (resumed_step - first) / steps))

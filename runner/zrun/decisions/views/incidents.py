@@ -41,22 +41,25 @@ def _truncate(text: str) -> str:
 
 
 def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
-    """One entry of the status object's `incidents`."""
+    """Return one entry of the status object's `incidents`. Until there is a verdict, it describes the suspicion."""
     verdict = incident.verdict
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
     stall = _stall_of_culprit(incident)
+
     node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
     nodes = _nodes_of(incident)
     if _is_lost_node_unknown(job, incident):
         node = None
         nodes = []
+
     description, details = describe_cause(job, incident, nodes)
     growth = failure.growth if failure is not None else None
     where = _first(failure.where if failure else None, stall.where if stall else None)
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
+
     view: IncidentSummary = truncate_strings(
         {
             "id": incident.number,
@@ -110,7 +113,10 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
 
 
 def _after_step(job: Job, failure: Failure) -> int | None:
-    """`completed_step` is from the rank's end. By then, an exception from within a step may have left the loop."""
+    """Return the last completed step, if the rank failed outside its steps.
+
+    `completed_step` is from the rank's end. By then, an exception from within a step may have left the loop.
+    """
     if job.policy >= Policy.V8 and failure.exception and failure.phase in {"first_step", "step"}:
         return failure.after_step
     return failure.after_step or failure.completed_step
@@ -121,11 +127,12 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
     verdict = incident.verdict
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
-    more: IncidentEvidence = truncate_strings(
+
+    evidence: IncidentEvidence = truncate_strings(
         {
             "traceback": failure.traceback if failure else None,
             "last_lines": list(failure.last_lines) if failure else [],
-            "failures": [f.to_dict() for f in incident.failures],
+            "failures": [other.to_dict() for other in incident.failures],
             "lost_nodes": list(incident.lost_nodes),
             "roll_call": suspected.roll_call if suspected else None,
             "provable": suspected.provable if suspected else None,
@@ -133,7 +140,7 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
             "kind": suspected.kind if suspected else failure.kind.value if failure else None,
         }
     )
-    return {"job": job.job, **incident_summary(job, incident, wall_clock), **more}
+    return {"job": job.job, **incident_summary(job, incident, wall_clock), **evidence}
 
 
 def hung_ranks(job: Job) -> frozenset[int]:
@@ -195,9 +202,9 @@ def _nodes_of(incident: Incident) -> list[str]:
     """Return the nodes of the ranks that share the root cause."""
     verdict = incident.verdict
     alike = verdict.alike if verdict is not None else ()
-    found = {f.node for f in incident.failures if f.rank in alike}
-    return sorted(found) or ([verdict.node] if verdict is not None and verdict.node else [])
+    nodes = {other.node for other in incident.failures if other.rank in alike}
+    return sorted(nodes) or ([verdict.node] if verdict is not None and verdict.node else [])
 
 
-def _first(one: _T | None, other: _T | None) -> _T | None:
-    return one if one is not None else other
+def _first(preferred: _T | None, fallback: _T | None) -> _T | None:
+    return preferred if preferred is not None else fallback

@@ -11,7 +11,7 @@ def bad_losses_view(job: Job) -> list[BadLossStatus]:
 
 
 def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
-    """The text must not change later, or the console would print it again."""
+    """Describe one bad loss. The text must not change later, or the console would print it again."""
     loss = record.loss
     earlier = [saved.step for saved in job.checkpoints if saved.step < loss.step and is_engine_checkpoint(saved.path)]
     is_lasting = record is job.bad_losses[-1] and loss.course is not None and not loss.course.finite
@@ -30,7 +30,10 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
 
 
 def _find_script_save(job: Job, loss: BadLoss) -> HealthySaveStatus | None:
-    """A rank names the save once the script writes or deletes another. Until then it is the script's newest."""
+    """Return the script's last save before the bad loss.
+
+    A rank names that save once the script writes or deletes another. Until then it is the script's newest.
+    """
     save = loss.course.save if loss.course is not None else None
     if save is None and (newest := script_checkpoint(job)) is not None:
         save = HealthySave(newest["step"], newest["path"])
@@ -38,5 +41,5 @@ def _find_script_save(job: Job, loss: BadLoss) -> HealthySaveStatus | None:
 
 
 def is_engine_checkpoint(path: str) -> bool:
-    """A framework's own checkpoints are reported too, but `zrun resume --step` cannot go back to them."""
+    """Return whether zrun wrote this checkpoint. `zrun resume --step` cannot go back to a framework's own."""
     return path.rpartition("/")[2].startswith("step-")

@@ -39,21 +39,22 @@ class Notification:
 
 def list_notifications(job: Job, now: float) -> Iterator[Notification]:
     """Yield notifications in chronological order. `now` is machine time."""
-    found: list[tuple[float, Notification]] = []
+    timeline: list[tuple[float, Notification]] = []
     for incident in job.incidents:
-        found += _hang(job, incident, now)
+        timeline += _hang(job, incident, now)
     for loss in bad_losses_view(job):
         facts = {key: value for key, value in loss.items() if key not in {"text", "at_s"} and value is not None}
         key = f"bad-loss-{loss['attempt']}-{loss['step']}"
-        found.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
+        timeline.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
     for record in job.findings.values():
-        found.append((record.at, _finding(job, record)))
+        timeline.append((record.at, _finding(job, record)))
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
-            found.append((attempt.started_at, _restarted(job, previous, attempt)))
+            timeline.append((attempt.started_at, _restarted(job, previous, attempt)))
     if job.over and job.ended_at is not None:
-        found.append((job.ended_at, _end(job, job.ended_at)))
-    yield from (message for _, message in sorted(found, key=lambda one: one[0]))
+        timeline.append((job.ended_at, _end(job, job.ended_at)))
+
+    yield from (message for _, message in sorted(timeline, key=lambda entry: entry[0]))
 
 
 def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Notification]]:
@@ -66,6 +67,7 @@ def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Not
     ending = incident is job.open_incident and job.stage in {Stage.SETTLING, Stage.ENDING}
     if ending and now - incident.opened_at - incident.stood_s < EVIDENCE_S:
         return
+
     word = "may be hung" if incident.suspicion else "is hung"
     facts = {"attempt": incident.attempt, "incident": incident.number}
     text = f"{job.job} {word}: {incident.headline}"
@@ -90,17 +92,20 @@ def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
 def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
     """Report a restart once training has resumed, so that the fault's cost is known."""
     step = attempt.resumed_step
-    at = "" if step is None else f" at step {step}" if step else " from the beginning"
+    origin = "" if step is None else f" at step {step}" if step else " from the beginning"
     why = f" ({attempt.cause or 'launched again'})"
     facts = dict[str, Any](attempt=attempt.number, step=step)
-    if before := [one for one in job.incidents if one.attempt == previous.number and not one.suspicion]:
+    if before := [other for other in job.incidents if other.attempt == previous.number and not other.suspicion]:
         incident = before[-1]
         why = f" after {incident.headline}"
         recovered_s = incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
         facts["cost"] = itemize_cost(incident_cost(job, incident)) or None
-    skipped = "".join(f"; {describe_skipped(one)}" for one in attempt.quarantined if one not in previous.quarantined)
-    text = _cut(f"{job.job} restarted{at}{why}", skipped)
+
+    skipped = "".join(
+        f"; {describe_skipped(entry)}" for entry in attempt.quarantined if entry not in previous.quarantined
+    )
+    text = _cut(f"{job.job} restarted{origin}{why}", skipped)
     return Notification(f"restarted-{attempt.number}", "restarted", text, _known(facts))
 
 
@@ -114,6 +119,7 @@ def _end(job: Job, ended_at: float) -> Notification:
         decision = without_cause(job.reason, incident["headline"])
         text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
         facts |= {"where": incident["where"], "next": next_step(job)}
+
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
     facts["skipped_batches"] = ", ".join(job.quarantined) or None
     return Notification(f"{word}-{ended_at:.3f}", word, text, _known(facts))

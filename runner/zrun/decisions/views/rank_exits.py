@@ -13,7 +13,12 @@ _NODE_FAILURES = {FailureKind.SETUP, FailureKind.LAUNCH, FailureKind.NODE}
 
 def rank_exits_view(attempt: AttemptRecord, incident: Incident | None) -> list[RankExit]:
     """Return the exits so far, in rank order. `incident` is the one that ended the attempt."""
-    failures = {f.rank: f for node in attempt.nodes for f in attempt.ends.get(node, ()) if f.kind not in _NODE_FAILURES}
+    failures = {
+        failure.rank: failure
+        for node in attempt.nodes
+        for failure in attempt.ends.get(node, ())
+        if failure.kind not in _NODE_FAILURES
+    }
     view = {rank: _reported_exit(failure, incident) for rank, failure in failures.items() if rank >= 0}
     if attempt.down:
         for rank, node in _nodes_by_rank(attempt).items():
@@ -54,7 +59,7 @@ def _inferred_exit(rank: int, node: str, attempt: AttemptRecord, incident: Incid
 
 
 def _failed_as_a_whole(attempt: AttemptRecord, node: str) -> bool:
-    return any(f.kind in _NODE_FAILURES for f in attempt.ends.get(node, ()))
+    return any(failure.kind in _NODE_FAILURES for failure in attempt.ends.get(node, ()))
 
 
 def _reason(failure: Failure) -> str:

@@ -78,7 +78,10 @@ _BY_PHASE: Final = {
     Phase.OWN: Cell.OWN,
     Phase.DONE: Cell.FINISHED,
 }
-_CELLS: Final = np.array([_BY_PHASE.get(Phase(n), Cell.OWN) if n < len(Phase) else Cell.OWN for n in range(256)], "u1")
+_CELLS: Final = np.array(
+    [_BY_PHASE.get(Phase(number), Cell.OWN) if number < len(Phase) else Cell.OWN for number in range(256)], "u1"
+)
+"""The state byte for each possible value of a row's phase byte."""
 
 
 def ranks_view(
@@ -93,16 +96,20 @@ def ranks_view(
     known = rows["rank"] < LARGEST_WORLD
     rows = rows[known]
     size = max(world, int(rows["rank"].max()) + 1 if len(rows) else 0)
+
     cells = np.zeros(size, "u1")
     waits = np.zeros(size, "u1")
-    here = _cells(rows, over=over)
+    reported_cells = _cells(rows, over=over)
     silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[known]
-    here[silent.astype(bool) & (here < Cell.FAILED)] = Cell.SILENT
-    cells[rows["rank"]] = here
+    reported_cells[silent.astype(bool) & (reported_cells < Cell.FAILED)] = Cell.SILENT
+    cells[rows["rank"]] = reported_cells
+    # The 16-bit wait share is scaled to the bytes 1 to 255.
     waits[rows["rank"]] = np.where(rows["share"] == 0, 0, 1 + rows["share"].astype("u4") * 254 // 65535)
+
     if blamed is not None:
         cells[(cells == Cell.FAILED) & ~np.isin(np.arange(size), blamed)] = Cell.ABSENT
     cells[[rank for rank in suspects if rank < size]] = Cell.SUSPECT
+
     unhealthy = np.flatnonzero(cells >= UNHEALTHY)
     worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]
     return {
@@ -122,6 +129,7 @@ def _joined(blocks: Sequence[NodeRows]) -> NDArray[Any]:
 def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
     flags = rows["flags"]
     cells: _U8 = _CELLS[rows["phase"]]
+    # Each of these overrides those before it.
     cells[(flags & RowFlag.UNSEEN) > 0] = Cell.OWN
     cells[rows["state"] == b"T"] = Cell.STOPPED
     cells[((flags & RowFlag.ALIVE) == 0) | over] = Cell.ABSENT
@@ -135,7 +143,7 @@ def _text(values: _U8) -> str:
 
 
 def _runs(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
-    """[(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]"""
+    """Merge neighbouring nodes of one size: [(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]."""
     runs: list[list[int]] = []
     for first, count in ranges:
         if runs and runs[-1][1] == count and runs[-1][0] + count * runs[-1][2] == first:

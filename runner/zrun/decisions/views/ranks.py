@@ -16,9 +16,9 @@ from zrun.decisions.views.standstill import Motion
 LARGEST_WORLD: Final = 1 << 20
 _IDLE_CORES: Final = 0.1
 _PACE: Final = struct.Struct("<8xQ16xf20xBxH4x")
-"""Of a ROW: step, step time, phase, flags."""
+"""Picks these fields out of a packed row: step, step time, phase and flags."""
 _MOTION: Final = struct.Struct("<8xQQf4xfff12xBxH4x")
-"""Of a ROW: step, collective sequence, progress age, step time, collective age, cpu share, phase, flags."""
+"""The same for step, collective sequence, progress age, step time, collective age, CPU share, phase and flags."""
 assert _PACE.size == _MOTION.size == ROW.size
 
 # Plain integers, because an operation on a flag takes a microsecond.
@@ -60,14 +60,15 @@ class Pace:
 
 def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
     """Return (first rank, rank count) per node, using the planned count until the node reports."""
-    found = []
+    ranges = []
     first = 0
     for block in blocks:
+        # A row begins with its rank.
         reported = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
         first = reported if reported < LARGEST_WORLD else first
-        found.append((first, block.count or block.planned))
-        first += found[-1][1]
-    return found
+        ranges.append((first, block.count or block.planned))
+        first += ranges[-1][1]
+    return ranges
 
 
 def pace(blocks: Sequence[NodeRows]) -> Pace:
@@ -94,11 +95,13 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
                 continue
             if flags & _UNSEEN:
                 return None
+
             steps.append(step)
             step_times.append(step_s)
             quiet_times.append((coll_age if flags & _RECORDER and seq and coll_age < age else age) + block.heard_s)
             if flags & _BUSY or (cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE):  # NCCL spins while it waits
                 idle = False
+
     if not steps:
         return None
     return Motion(step=max(steps), step_s=max(_finite(step_times)), quiet_s=min(_finite(quiet_times)), idle=idle)
@@ -115,10 +118,10 @@ def _finite(values: Iterable[float]) -> list[float]:
 
 def select_rows(blocks: Sequence[NodeRows], first: int, count: int) -> list[tuple[NodeRows, RankRow]]:
     """Unpack only the rows of `count` ranks starting at `first`."""
-    found = []
+    selection = []
     for block in blocks:
-        for at in range(0, block.count * ROW.size, ROW.size):
-            rank = int.from_bytes(block.rows[at : at + 4], "little")
+        for offset in range(0, block.count * ROW.size, ROW.size):
+            rank = int.from_bytes(block.rows[offset : offset + 4], "little")
             if first <= rank < first + count:
-                found.append((block, RankRow.unpack(block.rows[at : at + ROW.size])))
-    return sorted(found, key=lambda pair: pair[1].rank)
+                selection.append((block, RankRow.unpack(block.rows[offset : offset + ROW.size])))
+    return sorted(selection, key=lambda pair: pair[1].rank)

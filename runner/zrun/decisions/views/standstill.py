@@ -93,16 +93,19 @@ class StandstillWatch:
         if motion is None:
             self.latest = Standstill(spans=before.spans)
             return
+
         stepped = (job.attempt, motion.step) != self._position
         if stepped:
             self._position = (job.attempt, motion.step)
             self._stepped_at = now - motion.quiet_s
+
         limit_s = _limit_s(motion, steps_per_s)
         no_progress_since = None
         if motion.quiet_s >= limit_s:  # the date must not move with the delays of later reports
             known = None if stepped else before.no_progress_since
             no_progress_since = known or now - motion.quiet_s
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
+
         spans = dict(before.spans)
         is_running = job.stage is Stage.RUNNING
         if is_running and no_progress_since is not None:

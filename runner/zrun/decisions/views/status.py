@@ -67,6 +67,7 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
     and every node has its part. Each node keeps its last two, so the lowest of the latest steps exists on all.
     """
     view = [_on_disk(record) for record in job.checkpoints[-_MAX_CHECKPOINTS:]]
+
     parts = [copy for copy in copies if copy is not None]
     if not job.over and parts and len(parts) == len(copies):
         step = min(step for step, _ in parts)
@@ -82,7 +83,7 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
                 "name": "memory",
             }
         )
-        view.sort(key=lambda one: int(one["step"]))
+        view.sort(key=lambda checkpoint: int(checkpoint["step"]))
     return view
 
 
@@ -91,17 +92,17 @@ def common_snapshot_step(copies: Sequence[tuple[int, int] | None]) -> int:
     return min((copy[0] if copy is not None else 0 for copy in copies), default=0)
 
 
-def _on_disk(one: CheckpointRecord) -> CheckpointStatus:
+def _on_disk(checkpoint: CheckpointRecord) -> CheckpointStatus:
     return {
-        "step": one.step,
-        "tier": one.tier,
+        "step": checkpoint.step,
+        "tier": checkpoint.tier,
         "state": "complete",
-        "bytes": one.bytes,
-        "batch": one.batch,
-        "attempt": one.attempt,
-        "seconds": round(one.seconds, 3),
-        "blocked_s": round(one.blocked_s, 4),
-        "name": one.path.rpartition("/")[2],
+        "bytes": checkpoint.bytes,
+        "batch": checkpoint.batch,
+        "attempt": checkpoint.attempt,
+        "seconds": round(checkpoint.seconds, 3),
+        "blocked_s": round(checkpoint.blocked_s, 4),
+        "name": checkpoint.path.rpartition("/")[2],
     }
 
 
@@ -162,16 +163,17 @@ def job_view(
         warnings.append(_NOT_RESTORED)
     if job.start_check is not None and job.start_check.warning:
         warnings.append(job.start_check.warning)
+
     return {
         **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache(), standstill, saves),
         **overdue_view(job, now, standstill),
-        "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),
+        "metrics": next((dict(node.metrics) for node in nodes.values() if node.metrics), {}),
         "warnings": warnings,
-        "left_behind": [w for n in nodes.values() for w in n.left_behind],
+        "left_behind": [leftover for node in nodes.values() for leftover in node.left_behind],
         "stragglers": [],
         "steps_per_s": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
-        "patience_s": patience_s(job, own_code=any(not n.session for n in nodes.values())),
+        "patience_s": patience_s(job, own_code=any(not node.session for node in nodes.values())),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
         "now_s": round(now, 3),
@@ -188,7 +190,7 @@ def job_summary(job: Job, nodes: Nodes, *, submitted_unix: float | None = None) 
         "reason": truncate_strings(job.reason),
         "attempt": job.attempt,
         "step": _step(job, _rows(nodes)),
-        "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
+        "total_steps": max((node.total_steps for node in nodes.values()), default=0) or None,
         "incidents": len(job.incidents),
         "submitted": wall_times(job, submitted_unix)(job.submitted_at),
         "run_dir": job.run_dir,
@@ -226,6 +228,7 @@ def _outline(
     rows = _rows(nodes)
     accounts = {rank: account for node in nodes.values() for rank, account in node.accounts.items()}
     latest, until = ([], job.ended_at) if now is None else (rows, now)
+
     return {
         "job": job.job,
         "name": job.spec.name if job.spec is not None else "",
@@ -234,7 +237,7 @@ def _outline(
         "exit_code": int(exit_code_of(job.state, timed_out=job.timed_out)),
         "attempt": job.attempt,
         "step": _step(job, latest),
-        "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
+        "total_steps": max((node.total_steps for node in nodes.values()), default=0) or None,
         "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
         "goodput": None if until is None else goodput(job, until, _completed(latest), standstill, saves),
         "nodes": _nodes(job, nodes, standstill.limit_s),
@@ -306,12 +309,13 @@ def fatal_incident(job: Job) -> int | None:
 
 
 def next_step(job: Job) -> str | None:
-    """What to do next, unless it is a plain `zrun resume`."""
+    """Return what the user should do next, or None if that is a plain `zrun resume`."""
     hint = _failure_hint(job)
     if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
         return hint
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
         return OBSERVED
+
     names_command = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
     if hint and not names_command and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
@@ -319,15 +323,18 @@ def next_step(job: Job) -> str | None:
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
         hint = _TELL_HOW.format(setting="restart.args" if job.spec.torchrun is None else "--restart-args", job=job.job)
         return hint if job.spec.torchrun is None else for_torchrun_form(hint, job.job, job.spec.nodes_max)
+
     if job.spec.torchrun is None:
         return hint
+    # A job in the torchrun form is continued by giving its command again.
     if job.state is JobState.PREEMPTED and not job.spec.observe:
         if point is not None and point.source is ResumeKind.START:
             return f"{same_command(job.spec.nodes_max)}; the job will {describe_point(point)}"
         fresh = job.attempts[0].fresh if job.attempts else job.fresh
         return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
+
     saved = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
-    if job.state is JobState.FAILED and not (hint or saved or any(one.reached for one in job.attempts)):
+    if job.state is JobState.FAILED and not (hint or saved or any(attempt.reached for attempt in job.attempts)):
         return f"fix the cause, then {same_command(job.spec.nodes_max)}"
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
 
@@ -340,7 +347,7 @@ def _failure_hint(job: Job) -> str | None:
 
 
 def incident_view(job: Job, number: int, *, submitted_unix: float | None = None) -> IncidentDetail:
-    """incident.json. Raises IndexError for a number that the job does not have."""
+    """Return the contents of incident.json. Raises IndexError for a number that the job does not have."""
     return incident_detail(job, job.incidents[number - 1], wall_times(job, submitted_unix))
 
 
@@ -403,24 +410,26 @@ def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
         _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.over) for name in _names(job, nodes)
     ]
     spares = set(job.spares) if not job.over else set()
-    return [{**one, "state": "spare"} if one["state"] == "ok" and one["node"] in spares else one for one in view]
+    return [{**node, "state": "spare"} if node["state"] == "ok" and node["node"] in spares else node for node in view]
 
 
 def _node(
-    name: str, member: Member | None, now: LiveNode | None, hung: Collection[int], limit_s: float, *, over: bool
+    name: str, member: Member | None, report: LiveNode | None, hung: Collection[int], limit_s: float, *, over: bool
 ) -> NodeStatus:
-    last = now or LiveNode()
+    last = report or LiveNode()
     current = LiveNode() if over else last
+
     ranks = []
     for row in last.rows:
         own_phase = last.phase_names.get(row.rank, "")
         view = rank_view(row, last.heard_s, own_phase, last.standings.get(row.rank, ()), hung, limit_s, over=over)
         view["time"] = time_view(last.accounts.get(row.rank))
         ranks.append(view)
+
     return {
         "node": name,
-        "state": node_state(member, now),
-        "heard_s": None if now is None else round(now.heard_s, 3),
+        "state": node_state(member, report),
+        "heard_s": None if report is None else round(report.heard_s, 3),
         "host": last.host,
         "ranks": ranks,
         "standbys": list(current.standbys),
@@ -465,9 +474,11 @@ def rank_view(
     has_collectives = RowFlag.RECORDER in row.flags and row.coll_seq > 0
     quiet_s = heard_s + (min(row.age_s, row.coll_age_s) if has_collectives else row.age_s)
     waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
+
     collective = name_collective(row.coll_op, row.coll_seq, standings)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
         collective = row.coll_op  # sends have no number, and the host of a stalled device has run ahead
+
     return {
         "rank": row.rank,
         "pid": row.pid or None,

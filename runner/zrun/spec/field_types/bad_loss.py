@@ -42,19 +42,20 @@ class OnBadLoss(Kind):
             return BAD if word is BAD else (word, None)
         if not isinstance(node, MappingNode):
             return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
-        before = problems.count
-        found: dict[str, Any] = {"do": "skip", "factor": None}
+
+        problems_before = problems.count
+        values: dict[str, Any] = {"do": "skip", "factor": None}
         for name, child in unique(node, path, problems):
             kind = _KINDS.get(name.text)
             if kind is None:
                 problems.add(name.span, f"{path} has no field {quoted(name.text)}", expected=self.expects)
             else:
-                found[name.text] = kind.read(child, f"{path}.{name.text}", problems)
-        return (found["do"], found["factor"]) if problems.count == before else BAD
+                values[name.text] = kind.read(child, f"{path}.{name.text}", problems)
+        return (values["do"], values["factor"]) if problems.count == problems_before else BAD
 
     def show(self, value: Any) -> Any:
-        do, factor = value
-        return do if factor is None else {"do": do, "factor": _shown(factor)}
+        action, factor = value
+        return action if factor is None else {"do": action, "factor": _shown(factor)}
 
     def schema(self) -> dict[str, Any]:
         block = {

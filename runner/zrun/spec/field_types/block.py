@@ -14,6 +14,7 @@ from zrun.spec.syntax.problem import Problems
 REQUIRED: Final = object()
 
 _SWITCHED_OFF = {"checkpoint": "checkpoint: {every: 365d, initial: false, memory_every: off}"}
+"""What to suggest for `BLOCK: off`, where the block has no such switch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,18 +49,20 @@ class Block(Kind):
         self, struct: type[msgspec.Struct], fields: tuple[Field, ...], expects: str = "a block of fields"
     ) -> None:
         self.struct = struct
-        self.fields = tuple(replace(one, targets=one.targets or (_find_attribute(struct, one.name),)) for one in fields)
+        self.fields = tuple(
+            replace(field, targets=field.targets or (_find_attribute(struct, field.name),)) for field in fields
+        )
         self.expects = expects
-        self.by_name = {one.name: one for one in self.fields}
+        self.by_name = {field.name: field for field in self.fields}
 
     @cached_property
     def _attributes(self) -> dict[str, msgspec.structs.FieldInfo]:
         return {info.name: info for info in msgspec.structs.fields(self.struct)}
 
-    def default(self, one: Field) -> Any:
+    def default(self, field: Field) -> Any:
         """Return the field's default, or REQUIRED."""
-        infos = [self._attributes[name] for name in one.targets]
-        if one.required or any(info.required for info in infos):
+        infos = [self._attributes[name] for name in field.targets]
+        if field.required or any(info.required for info in infos):
             return REQUIRED
         values = tuple(
             info.default if info.default is not msgspec.NODEFAULT else info.default_factory() for info in infos
@@ -81,40 +84,43 @@ class Block(Kind):
             message = f"{path}: {describe_node(node)} is not a block"
             problems.add(node.span, message, expected=f"a block with {names}", suggestion=hint)
             return BAD
+
         values: dict[str, Any] = {}
-        before = problems.count
+        problems_before = problems.count
         for name, child in unique(node, path, problems):
-            one = self.by_name.get(name.text)
+            field = self.by_name.get(name.text)
             where = f"{path}.{name.text}" if path else name.text
             if problems.full:
                 break
-            if one is None:
+            if field is None:
                 unknown_field(name, path, tuple(self.by_name), problems)
                 continue
-            value = one.kind.read(child, where, problems)
+            value = field.kind.read(child, where, problems)
             if value is not BAD:
-                values |= one.spread(value)
-        for one in self.fields:
-            if self.default(one) is REQUIRED and node.get(one.name) is None:
-                hint = f"add a line {path + '.' if path else ''}{one.name}: ..."
-                problems.add(node.span, f"{one.name} is missing", expected=one.kind.expects, suggestion=hint)
-        return values if problems.count == before else BAD
+                values |= field.spread(value)
+
+        for field in self.fields:
+            if self.default(field) is REQUIRED and node.get(field.name) is None:
+                hint = f"add a line {path + '.' if path else ''}{field.name}: ..."
+                problems.add(node.span, f"{field.name} is missing", expected=field.kind.expects, suggestion=hint)
+        return values if problems.count == problems_before else BAD
 
     def show(self, value: Any) -> Any:
-        shown = {one.name: one.kind.show(one.gather(value)) for one in self.fields}
-        return {name: part for name, part in shown.items() if part is not OMIT}
+        values = {field.name: field.kind.show(field.gather(value)) for field in self.fields}
+        return {name: part for name, part in values.items() if part is not OMIT}
 
     def schema(self) -> dict[str, Any]:
         properties = {}
         required = []
-        for one in self.fields:
-            form = {"description": one.doc, **one.kind.schema()}
-            default = self.default(one)
+        for field in self.fields:
+            form = {"description": field.doc, **field.kind.schema()}
+            default = self.default(field)
             if default is REQUIRED:
-                required.append(one.name)
-            elif not isinstance(one.kind, Block) and (shown := one.kind.show(default)) is not OMIT:
+                required.append(field.name)
+            elif not isinstance(field.kind, Block) and (shown := field.kind.show(default)) is not OMIT:
                 form["default"] = shown
-            properties[one.name] = form
+            properties[field.name] = form
+
         block: dict[str, Any] = {"type": ["object", "null"] if not required else "object"}
         block |= {"additionalProperties": False, "properties": properties}
         return block | ({"required": required} if required else {})

@@ -34,6 +34,7 @@ _LAUNCHERS: Final = frozenset(
     }
 )
 _UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
+"""The launchers that may stay in a suggested command, because zrun translates them."""
 _MODULES: Final = frozenset({"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"})
 
 
@@ -123,6 +124,7 @@ def validate_command(words: list[str]) -> list[str]:
     name = first.rsplit("/", 1)[-1]
     if name in _LAUNCHERS:
         raise Wrong(f"run starts {quoted(first)}, but zrun starts the workers itself", _suggest_command(words))
+
     if first == "-m":
         if len(words) < 2 or words[1].startswith("-"):
             raise Wrong("-m without a module", "-m train.main --config configs/7b.yaml")
@@ -150,6 +152,6 @@ def _suggest_command(words: list[str]) -> str:
         module = word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES
         if word.endswith(".py") or module or word in _UNDERSTOOD:
             line = f"run: {shlex.join(['-m', *words[index + 1 :]] if module else words[index:])}"
-            dropped = shlex.join(one for one in words[1:index] if not one.startswith("python"))
+            dropped = shlex.join(option for option in words[1:index] if not option.startswith("python"))
             return f"{line}  # and give {dropped} as nodes, nproc_per_node, env or setup" if dropped else line
     return "write only the script and its arguments"

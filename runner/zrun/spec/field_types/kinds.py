@@ -1,4 +1,8 @@
-"""Generic field types. Each provides a parser, a JSON schema and a serializer."""
+"""Generic field types. Each provides a parser, a JSON schema and a serializer.
+
+A type is a `Kind`. Its `read` never raises for a mistake in the file: it adds a problem and returns BAD, so that one
+pass finds all mistakes. A scalar's `parse` function raises Wrong instead, and `ScalarKind` adds the value's place.
+"""
 
 import difflib
 import re
@@ -78,6 +82,7 @@ class ScalarKind(Kind):
     expects: str
     parse: Callable[[str], Any]
     form: dict[str, Any]
+    """The JSON schema of a value."""
     write: Callable[[Any], Any] = str
     verbatim: bool = False
 
@@ -136,8 +141,8 @@ def suggest_closest(text: str, words: Sequence[str]) -> str:
     """Return a "did you mean" suggestion, or an empty string."""
     if len(text) > 64:
         return ""
-    found = difflib.get_close_matches(text.lower(), words, n=1, cutoff=0.6)
-    return f"did you mean {found[0]}?" if found else ""
+    matches = difflib.get_close_matches(text.lower(), words, n=1, cutoff=0.6)
+    return f"did you mean {matches[0]}?" if matches else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,11 +157,11 @@ class ListOf(Kind):
             return []
         if not isinstance(node, SequenceNode):
             return self.reject(node, f"{path}: {describe_node(node)} is not a list", problems)
-        values = [self.item.read(one, f"{path}[{index}]", problems) for index, one in enumerate(node.items)]
-        return BAD if any(one is BAD for one in values) else values
+        values = [self.item.read(child, f"{path}[{index}]", problems) for index, child in enumerate(node.items)]
+        return BAD if any(value is BAD for value in values) else values
 
     def show(self, value: Any) -> Any:
-        return [self.item.show(one) for one in value]
+        return [self.item.show(entry) for entry in value]
 
     def schema(self) -> dict[str, Any]:
         return {"type": "array", "items": self.item.schema()}
@@ -179,21 +184,22 @@ class MapOf(Kind):
             return self.base()
         if not isinstance(node, MappingNode):
             return self.reject(node, f"{path}: {describe_node(node)} is not a block", problems)
+
         values = self.base()
-        good = True
+        is_valid = True
         for name, child in unique(node, path, problems):
             key = name.text
             try:
                 key = self.check_name(key) or key
             except Wrong as wrong:
                 problems.add(name.span, f"{path}: {wrong.message}", suggestion=wrong.suggestion)
-                good = False
+                is_valid = False
             values[key] = self.value.read(child, f"{path}.{name.text}", problems)
-            good = good and values[key] is not BAD
-        return values if good else BAD
+            is_valid = is_valid and values[key] is not BAD
+        return values if is_valid else BAD
 
     def show(self, value: Any) -> Any:
-        return {name: self.value.show(one) for name, one in value.items()}
+        return {name: self.value.show(entry) for name, entry in value.items()}
 
     def schema(self) -> dict[str, Any]:
         return {"type": "object", "propertyNames": self.name_form, "additionalProperties": self.value.schema()}
@@ -201,15 +207,15 @@ class MapOf(Kind):
 
 def unique(node: MappingNode, path: str, problems: Problems) -> list[tuple[Scalar, Node]]:
     """Return a block's pairs. Duplicate keys are reported as problems and skipped."""
-    seen: dict[str, Scalar] = {}
-    kept: list[tuple[Scalar, Node]] = []
+    first_keys: dict[str, Scalar] = {}
+    pairs: list[tuple[Scalar, Node]] = []
     for name, value in node.pairs:
-        if name.text not in seen:
-            seen[name.text] = name
-            kept.append((name, value))
+        if name.text not in first_keys:
+            first_keys[name.text] = name
+            pairs.append((name, value))
         elif not problems.full:
-            line, _, _ = seen[name.text].span.source.place(seen[name.text].span.start)
+            line, _, _ = first_keys[name.text].span.source.place(first_keys[name.text].span.start)
             where = f"{path}.{name.text}" if path else name.text
             hint = "keep one of the two"
             problems.add(name.span, f"{quoted(where)} appears twice (first in line {line})", suggestion=hint)
-    return kept
+    return pairs

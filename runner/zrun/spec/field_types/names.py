@@ -53,6 +53,7 @@ other        exit_codes restart.rules | workers nproc_per_node | processes nproc
 other        fatal_exit_codes restart.rules | backoff_max restart.backoff | keep_last checkpoint.keep | random_seed seed
 other        tags labels | webhook notify | min_nodes nodes | max_nodes nodes | elastic nodes | log_size logs.max_size
 """
+"""Each line names a tool, and then pairs of that tool's field and zrun's. A `-` means that zrun needs none."""
 TOTALS: Final = frozenset({"num_processes", "num_workers", "ntasks", "world_size"})
 """These count the whole job where nproc_per_node counts one node."""
 
@@ -62,8 +63,8 @@ def _read(table: str) -> dict[str, tuple[str, str]]:
     for line in table.strip().splitlines():
         tool, _, rest = line.partition(" ")
         for pair in rest.split("|"):
-            name, here = pair.split()
-            known.setdefault(name.lower(), (tool, here))
+            name, equivalent = pair.split()
+            known.setdefault(name.lower(), (tool, equivalent))
     return known
 
 
@@ -87,36 +88,39 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
         return ""
     if text == "<<":
         return "merge keys are not part of YAML 1.2; write the fields out"
-    plain = text.replace("-", "_")
-    if plain in own:
-        return f"did you mean {plain}?"
-    known = FOREIGN.get(plain.lower())
-    if known and known[0] != "other":
-        return _suggest_equivalent(known, plain)
-    near = difflib.get_close_matches(plain.lower(), own, n=1, cutoff=0.6 if known else 0.8)
+
+    name = text.replace("-", "_")
+    if name in own:
+        return f"did you mean {name}?"
+
+    # A named tool's field comes first, then a close typo, a misplaced field, and at last a distant typo.
+    foreign = FOREIGN.get(name.lower())
+    if foreign and foreign[0] != "other":
+        return _suggest_equivalent(foreign, name)
+    near = difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6 if foreign else 0.8)
     if near:
         return f"did you mean {near[0]}?"
-    if known:
-        return _suggest_equivalent(known, plain)
-    if elsewhere := [path for path in paths if path.rsplit(".", 1)[-1] == plain]:
+    if foreign:
+        return _suggest_equivalent(foreign, name)
+
+    if elsewhere := [path for path in paths if path.rsplit(".", 1)[-1] == name]:
         return (
-            f"it belongs under {' or '.join(elsewhere)}"
-            if "." in elsewhere[0]
-            else f"it belongs at the top, as {plain}"
+            f"it belongs under {' or '.join(elsewhere)}" if "." in elsewhere[0] else f"it belongs at the top, as {name}"
         )
-    if near := difflib.get_close_matches(plain.lower(), own, n=1, cutoff=0.6):
+
+    if near := difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6):
         return f"did you mean {near[0]}?"
     tails = {path.rsplit(".", 1)[-1]: path for path in reversed(paths)}
-    if far := difflib.get_close_matches(plain.lower(), list(tails), n=1, cutoff=0.75):
+    if far := difflib.get_close_matches(name.lower(), list(tails), n=1, cutoff=0.75):
         return f"did you mean {tails[far[0]]}?"
     return ""
 
 
-def _suggest_equivalent(known: tuple[str, str], name: str) -> str:
-    tool, here = known
+def _suggest_equivalent(foreign: tuple[str, str], name: str) -> str:
+    tool, equivalent = foreign
     whose = "this field is from another tool" if tool == "other" else f"this field is from {tool}"
-    if here == "-":
+    if equivalent == "-":
         return f"{whose}; zrun does not need it"
     if name in TOTALS:
-        return f"{whose} and counts the whole job; use {here}, counted per node"
-    return f"{whose}; use {here}"
+        return f"{whose} and counts the whole job; use {equivalent}, counted per node"
+    return f"{whose}; use {equivalent}"

@@ -53,8 +53,11 @@ _BYTES_BY_NAME: Final = (
 _MULTIPLIERS: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6}
 NUMBER: Final = r"(?:[0-9]{1,20}(?:_[0-9]{1,9}){0,6}(?:\.[0-9]{1,9})?|\.[0-9]{1,9})(?:[eE][-+]?[0-9]{1,2})?"
 _GROUPED: Final = re.compile(r"[1-9][0-9]{0,2}([,'\s])[0-9]{3}(?:\1[0-9]{3}){0,5}")
+"""A number with separators between its thousands."""
 _PART: Final = re.compile(rf"({NUMBER})\s*([A-Za-zµ]*)")
+"""A number and its unit."""
 _WHOLE: Final = re.compile(rf"(?>{NUMBER}\s*[A-Za-zµ]+,?\s*(?:and\s+)?){{1,8}}")
+"""A duration of up to eight such parts, as in `1h and 30m`."""
 _STEP_UNIT: Final = re.compile(r"(?:step|iter|iteration|update)s?$", re.IGNORECASE)
 _SLURM: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,6}):([0-9]{2}):([0-9]{2})")
 _SLURM_DAYS: Final = re.compile(r"([0-9]{1,6})-([0-9]{1,2})(?::([0-9]{2}))?")
@@ -64,11 +67,13 @@ def parse_integer(text: str, *, at_least: int = 0, at_most: int = LARGEST) -> in
     """Read `1000`, `1_000`, `1,000`, `1e3` or `1k`."""
     if re.fullmatch(r"[1-9][0-9]{0,2}\.[0-9]{3}", text):
         raise Wrong(f"the dot in {quoted(text)} could be a decimal point or separate thousands", "write only digits")
+
     digits = re.sub(r"\D", "", text) if _GROUPED.fullmatch(text) else text
-    found = re.fullmatch(rf"([-+]?{NUMBER}) ?([kKM]?)", digits)
-    exact = Decimal(found[1]) * _MULTIPLIERS[found[2]] if found else None
+    match = re.fullmatch(rf"([-+]?{NUMBER}) ?([kKM]?)", digits)
+    exact = Decimal(match[1]) * _MULTIPLIERS[match[2]] if match else None
     if exact is None or exact != int(exact):
         raise Wrong(f"{quoted(text)} is not a whole number")
+
     value = int(exact)
     if value < at_least:
         raise Wrong(f"{text} is too small", f"{at_least} or more")
@@ -83,6 +88,7 @@ def duration_s(text: str) -> float:
         return _clock_s(text, *clock.groups())
     if clock := _SLURM_DAYS.fullmatch(text):
         return _clock_s(text, *clock.groups(), None)
+
     parts = _PART.findall(text) if _WHOLE.fullmatch(text) else []
     if len(parts) == 1 and parts[0][1] == "M":
         raise Wrong(f"the M in {quoted(text)} could mean minutes, months or million", f"{parts[0][0]}m for minutes")
@@ -94,9 +100,9 @@ def duration_s(text: str) -> float:
 def _clock_s(text: str, *parts: str | None) -> float:
     """Convert days, hours, minutes and seconds. Hours may exceed 23 only if days are omitted."""
     days, hours, minutes, seconds = (int(part or 0) for part in parts)
-    for what, value, limit in (("minutes", minutes, 60), ("seconds", seconds, 60), ("hours", hours, 24)):
-        if value >= limit and (what != "hours" or parts[0] is not None):
-            raise Wrong(f"{quoted(text)} has {value} {what}", f"fewer than {limit}, for example 1-12:30:00")
+    for unit, value, limit in (("minutes", minutes, 60), ("seconds", seconds, 60), ("hours", hours, 24)):
+        if value >= limit and (unit != "hours" or parts[0] is not None):
+            raise Wrong(f"{quoted(text)} has {value} {unit}", f"fewer than {limit}, for example 1-12:30:00")
     return _bounded(text, days * 86400.0 + hours * 3600.0 + minutes * 60.0 + seconds)
 
 
@@ -115,8 +121,8 @@ def _duration_error(text: str) -> Wrong:
         return Wrong(
             f"{quoted(text)} could be minutes and seconds or hours and minutes", "write for example 90s or 1h30m"
         )
-    if found := _PART.fullmatch(text):
-        return Wrong(f"unknown unit {quoted(found[2])}", "ms, s, m, h, d or w")
+    if match := _PART.fullmatch(text):
+        return Wrong(f"unknown unit {quoted(match[2])}", "ms, s, m, h, d or w")
     return Wrong(f"{quoted(text)} is not a duration", _comma_hint(text))
 
 
@@ -138,14 +144,15 @@ def show_duration(value: float) -> str:
 
 def size_bytes(text: str) -> int:
     """`8GiB` or `8G` -> 8589934592; `8GB` -> 8000000000."""
-    found = _PART.fullmatch(text)
-    if not found:
+    match = _PART.fullmatch(text)
+    if not match:
         raise Wrong(f"{quoted(text)} is not a size", _comma_hint(text))
-    number, unit = found.groups()
+    number, unit = match.groups()
     if not unit:
         raise Wrong(f"{number} has no unit", f"{number}GiB, {number}MiB or {number}B")
     if unit.lower() not in _BYTES_BY_NAME:
         raise Wrong(f"unknown unit {quoted(unit)}", "KiB, MiB, GiB, TiB (or MB, GB, TB)")
+
     value = int(Decimal(number) * _BYTES_BY_NAME[unit.lower()])
     if value > LARGEST:
         raise Wrong(f"{quoted(text)} is too large")
@@ -182,10 +189,10 @@ def checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None
     """Like `cadence`, with a third value: `2 epochs` -> (None, None, 2)."""
     if "epoch" not in text.lower():
         return *cadence(text), None
-    found = re.fullmatch(r"([0-9]{1,12})\s*epochs?", text.lower())
-    if not found or int(found[1]) < 1:
+    match = re.fullmatch(r"([0-9]{1,12})\s*epochs?", text.lower())
+    if not match or int(match[1]) < 1:
         raise Wrong(f"{quoted(text)} is not a positive whole number of epochs", "for example 1 epoch")
-    return None, None, int(found[1])
+    return None, None, int(match[1])
 
 
 def show_checkpoint_interval(value: tuple[int | None, float | None, int | None]) -> str:
@@ -200,9 +207,11 @@ def parse_range(text: str, mark: str, parse: Callable[[str], float], what: str) 
     marks = [mark, "..", " to ", "\N{EN DASH}"]
     if mark == ":" or not re.search("[0-9]-[0-9]", text):  # otherwise a duration in Slurm's D-HH form
         marks.append("-")
-    low, found, high = text.partition(next((one for one in marks if one in text[1:]), mark))
+
+    # The first character is skipped, because a leading dash is a sign.
+    low, separator, high = text.partition(next((candidate for candidate in marks if candidate in text[1:]), mark))
     first = parse(low.strip())
-    if not found:
+    if not separator:
         return first, first
     last = parse(high.strip())
     if first > last:

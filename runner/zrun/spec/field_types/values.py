@@ -1,4 +1,8 @@
-"""The concrete field types of job.yaml: names, durations, sizes, signals, budgets and ranges."""
+"""The concrete field types of job.yaml: names, durations, sizes, signals, budgets and ranges.
+
+Each function parses or writes one form of value, and raises Wrong for a mistake. The constants combine them with a
+description and a JSON schema into the types that fields.py uses; see `ScalarKind` in kinds.py.
+"""
 
 import re
 import signal
@@ -18,8 +22,8 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Checkpoint
 from zrun.spec.syntax.nodes import Node, Scalar
 from zrun.spec.syntax.problem import Problems, Wrong, quoted
 
-FAULTS: Final = tuple(one.value for one in FaultClass if one not in UNCHARGED)
-_SIGNALS: Final = tuple(sorted(one.name.removeprefix("SIG") for one in signal.Signals))
+FAULTS: Final = tuple(fault.value for fault in FaultClass if fault not in UNCHARGED)
+_SIGNALS: Final = tuple(sorted(member.name.removeprefix("SIG") for member in signal.Signals))
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")
 """Interface names that the kernel accepts."""
@@ -107,10 +111,13 @@ def check_env_name(text: str) -> None:
 
 
 def signal_name(text: str) -> str:
-    name = next((one.name for one in signal.Signals if text == str(one.value)), text.upper()).removeprefix("SIG")
+    name = next((member.name for member in signal.Signals if text == str(member.value)), text.upper()).removeprefix(
+        "SIG"
+    )
     if name not in _SIGNALS:
         raise Wrong(
-            f"{quoted(text)} is not a signal", suggest_closest(name.lower(), [one.lower() for one in _SIGNALS]).upper()
+            f"{quoted(text)} is not a signal",
+            suggest_closest(name.lower(), [other.lower() for other in _SIGNALS]).upper(),
         )
     return name
 

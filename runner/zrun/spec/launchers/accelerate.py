@@ -23,63 +23,72 @@ _HOSTS: Final = ("deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_
 _HANDLED: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script", "training_script_args")
 
 
-def translate(result: Translation, words: list[str]) -> None:
+def translate(translation: Translation, words: list[str]) -> None:
     """Translate the words after `accelerate launch`. Raises Wrong."""
-    answer = _ask_accelerate(result, words)
+    answer = _ask_accelerate(translation, words)
     options = answer["options"]
-    given = answer["given"]
+    explicit_options = answer["given"]
     for name in _HOSTS:
         if options.get(name):
             raise Wrong(f"Accelerate's {name} is not supported", "remove it, and use placement.hosts")
+
     for name, value in answer["environment"].items():
-        if not (name.startswith(_PREFIXES) or name.endswith(_DEVICES)) or result.environment.get(name) == value:
+        if not (name.startswith(_PREFIXES) or name.endswith(_DEVICES)) or translation.environment.get(name) == value:
             continue  # inherited, or set by a library that Accelerate imports
         option = "gpu_ids" if name.endswith(_DEVICES) else name.removeprefix("ACCELERATE_").lower()
-        result.set(f"env.{name}", value, f"--{option}" if option in given else "")
-    _translate_size(result, answer)
-    for name in given:
+        translation.set(f"env.{name}", value, f"--{option}" if option in explicit_options else "")
+
+    _translate_size(translation, answer)
+    for name in explicit_options:
         if name in _RENDEZVOUS:
-            result.ignore(f"--{name}", "zrun connects the ranks itself, on a free port")
+            translation.ignore(f"--{name}", "zrun connects the ranks itself, on a free port")
         elif name in answer["used"] or name in _HANDLED:
             continue
         elif name == "max_restarts":
-            result.set("restart.max_restarts", str(options[name]), f"--{name}")
+            translation.set("restart.max_restarts", str(options[name]), f"--{name}")
         elif name == "gradient_accumulation_steps":
-            result.set("env.ACCELERATE_GRADIENT_ACCUMULATION_STEPS", str(options[name]), f"--{name}")
-            result.notices.append(f"applying --{name}, which `accelerate launch` applies only with DeepSpeed")
+            translation.set("env.ACCELERATE_GRADIENT_ACCUMULATION_STEPS", str(options[name]), f"--{name}")
+            translation.notices.append(f"applying --{name}, which `accelerate launch` applies only with DeepSpeed")
         else:
-            result.ignore(f"--{name}", "it does not reach the script in this configuration")
+            translation.ignore(f"--{name}", "it does not reach the script in this configuration")
+
     program = [options["training_script"], *options["training_script_args"]]
-    result.set_program(program, module=bool(options["module"]), no_python=bool(options["no_python"]))
+    translation.set_program(program, module=bool(options["module"]), no_python=bool(options["no_python"]))
 
 
-def _translate_size(result: Translation, answer: dict[str, Any]) -> None:
+def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
     options = answer["options"]
-    given = answer["given"]
+    explicit_options = answer["given"]
     processes = options["num_processes"] or 0
     machines = options["num_machines"] or 1
-    if machines > 1 or "num_machines" in given:
-        result.set("nodes", str(machines), "--num_machines" if "num_machines" in given else "")
+    if machines > 1 or "num_machines" in explicit_options:
+        translation.set("nodes", str(machines), "--num_machines" if "num_machines" in explicit_options else "")
     if processes % machines:
         raise Wrong(f"num_processes ({processes}) is not a multiple of num_machines ({machines})")
+
     # Without a configuration, Accelerate starts several processes wherever it finds several GPUs.
-    depends_on_gpus = result.for_other_nodes and processes > 1 and not answer["configured"]
+    depends_on_gpus = translation.for_other_nodes and processes > 1 and not answer["configured"]
     if not (answer["distributed"] or options["cpu"] or options.get("use_cpu") or depends_on_gpus):
-        result.set("nproc_per_node", "1")
+        translation.set("nproc_per_node", "1")
         if processes > 1:
-            result.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")
+            translation.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")
     elif processes:
-        result.set("nproc_per_node", str(processes // machines), "--num_processes" if "num_processes" in given else "")
+        translation.set(
+            "nproc_per_node",
+            str(processes // machines),
+            "--num_processes" if "num_processes" in explicit_options else "",
+        )
 
 
-def _ask_accelerate(result: Translation, words: list[str]) -> dict[str, Any]:
-    python = result.python or default_python()
+def _ask_accelerate(translation: Translation, words: list[str]) -> dict[str, Any]:
+    """Run accelerate_probe.py in the job's interpreter, and return its answer."""
+    python = translation.python or default_python()
     probe = Path(__file__).with_name("accelerate_probe.py").read_text()
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [python, "-c", probe, *words],
-            cwd=result.workdir,
-            env=env.without_launchers(result.environment)[0],
+            cwd=translation.workdir,
+            env=env.without_launchers(translation.environment)[0],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
@@ -88,10 +97,12 @@ def _ask_accelerate(result: Translation, words: list[str]) -> dict[str, Any]:
         )
     except subprocess.TimeoutExpired:
         raise Wrong(f"{python} did not import Accelerate within {_TIMEOUT_S:.0f} s") from None
-    for line in done.stdout.splitlines():
+
+    for line in process.stdout.splitlines():
         if line.startswith(_MARKER):
             answer: dict[str, Any] = json.loads(line.removeprefix(_MARKER))
             return answer
-    error = (done.stderr.strip().splitlines() or ["it would start nothing"])[-1]
+
+    error = (process.stderr.strip().splitlines() or ["it would start nothing"])[-1]
     hint = f"install it for {python}, or set python" if error.startswith("ModuleNotFoundError") else ""
     raise Wrong(f"accelerate launch: {error}", hint)

@@ -1,6 +1,9 @@
 """Prints, as JSON, what `accelerate launch ARGUMENTS` would start. Starts nothing.
 
 Runs in the job's interpreter, which may not have zrun installed.
+
+Each of Accelerate's `*_launcher` functions is replaced by one that only reports. Accelerate then reads its options and
+configuration as usual, and calls the one that it has chosen. accelerate.py reads the answer.
 """
 
 import argparse
@@ -24,6 +27,8 @@ def main() -> None:
     used: set[str] = set()
 
     class Recorder(argparse.Namespace):
+        """Records which options Accelerate reads as it builds the ranks' environment."""
+
         def __getattribute__(self, name: str) -> Any:
             used.add(name)
             return super().__getattribute__(name)
@@ -31,10 +36,12 @@ def main() -> None:
     def report(launcher: str, options: argparse.Namespace, *_: object) -> None:
         if launcher not in environments or getattr(options, "mpirun_hostfile", None):
             sys.exit("TPU, SageMaker and MPI launches are not supported")
+
         rendezvous = {"machine_rank": 0, "main_process_ip": "127.0.0.1", "main_process_port": 0}
         environment = environments[launcher](Recorder(**{**vars(options), **rendezvous}))
         if launcher != "simple_launcher" and not launch.check_cuda_p2p_ib_support():
             environment = {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1", **environment}
+
         answer = {
             "distributed": launcher != "simple_launcher",
             "configured": bool(options.config_file) or Path(launch.default_config_file).is_file(),

@@ -36,7 +36,7 @@ Slots = dict[str, list[int]]
 """The GPU indices of each host. An empty list stands for all of them."""
 
 
-def translate(result: Translation, words: list[str]) -> None:
+def translate(translation: Translation, words: list[str]) -> None:
     """Translate the words after `deepspeed`. Raises Wrong."""
     pairs, program = PARSER.parse(words)
     options = {name.replace("accelerators", "gpus"): value for name, value in pairs if value not in ("", "-1")}
@@ -45,14 +45,16 @@ def translate(result: Translation, words: list[str]) -> None:
         if name in _REFUSED:
             raise Wrong(f"deepspeed's {option} is not supported", _REFUSED[name])
         if name in _IGNORED:
-            result.ignore(option, _IGNORED[name])
-    _translate_resources(result, options)
+            translation.ignore(option, _IGNORED[name])
+
+    _translate_resources(translation, options)
     extra = [] if "no-local-rank" in options else [f"--local_rank={LOCAL_RANK}"]
-    result.set_program(program, module="module" in options, no_python="no-python" in options, extra=extra)
+    translation.set_program(program, module="module" in options, no_python="no-python" in options, extra=extra)
 
 
-def _translate_resources(result: Translation, options: dict[str, str]) -> None:
-    hostfile = result.workdir / options.get("hostfile", _DEFAULT_HOSTFILE)
+def _translate_resources(translation: Translation, options: dict[str, str]) -> None:
+    """Select the hosts and GPUs from the hostfile and its filters, and set the job's size from them."""
+    hostfile = translation.workdir / options.get("hostfile", _DEFAULT_HOSTFILE)
     hosts = _read_hostfile(hostfile) if "hostfile" in options or hostfile.is_file() else {"localhost": []}
     if "include" in options:
         hosts = {host: slots or hosts[host] for host, slots in _read_filter(options["include"], hosts).items()}
@@ -66,38 +68,40 @@ def _translate_resources(result: Translation, options: dict[str, str]) -> None:
         hosts = dict(list(hosts.items())[: read_integer("--num_nodes", options["num-nodes"])])
     if not hosts:
         raise Wrong("deepspeed's options select no host")
+
     slots = next(iter(hosts.values()))
     if "num-gpus" in options:
-        result.set("nproc_per_node", options["num-gpus"], "--num_gpus")
+        translation.set("nproc_per_node", options["num-gpus"], "--num_gpus")
     elif any(other != slots for other in hosts.values()):
         raise Wrong("deepspeed's options select different GPUs on different hosts", "use the same slots on all hosts")
     elif slots:
-        result.set("nproc_per_node", str(len(slots)), "deepspeed's choice of slots")
-        result.set("env.CUDA_VISIBLE_DEVICES", ",".join(map(str, slots)), "deepspeed's choice of slots")
+        translation.set("nproc_per_node", str(len(slots)), "deepspeed's choice of slots")
+        translation.set("env.CUDA_VISIBLE_DEVICES", ",".join(map(str, slots)), "deepspeed's choice of slots")
+
     if len(hosts) > 1:
-        result.set("nodes", str(len(hosts)), "the hostfile")
-        result.set("placement.hosts", list(hosts), "the hostfile")
-        result.notices.append("the hostfile became placement.hosts; `zrun launch --on ssh` starts the job on them")
-        _export_variables(result)
+        translation.set("nodes", str(len(hosts)), "the hostfile")
+        translation.set("placement.hosts", list(hosts), "the hostfile")
+        translation.notices.append("the hostfile became placement.hosts; `zrun launch --on ssh` starts the job on them")
+        _export_variables(translation)
     if "num-nodes" in options:
-        result.set("nodes", options["num-nodes"], "--num_nodes")
+        translation.set("nodes", options["num-nodes"], "--num_nodes")
 
 
-def _export_variables(result: Translation) -> None:
+def _export_variables(translation: Translation) -> None:
     """On several hosts, deepspeed exports the variables in .deepspeed_env; the working directory's file wins."""
-    for folder in (result.workdir, Path(result.environment.get("HOME", "/"))):
-        file = folder / result.environment.get("DS_ENV_FILE", ".deepspeed_env")
+    for folder in (translation.workdir, Path(translation.environment.get("HOME", "/"))):
+        file = folder / translation.environment.get("DS_ENV_FILE", ".deepspeed_env")
         for line in reversed(_read_lines(file) if file.is_file() else []):
             name, _, value = line.partition("=")
-            result.set(f"env.{name.strip()}", value.strip())
+            translation.set(f"env.{name.strip()}", value.strip())
 
 
 def _read_hostfile(file: Path) -> Slots:
     hosts = {}
     for line in _read_lines(file):
-        if not (found := re.match(r"(\S+)\s+slots=([1-9]\d{0,3})\b", line)):
+        if not (match := re.match(r"(\S+)\s+slots=([1-9]\d{0,3})\b", line)):
             raise Wrong(f"{file}: {quoted(line)} is not a hostfile entry", "HOST slots=N")
-        hosts[found[1]] = list(range(int(found[2])))
+        hosts[match[1]] = list(range(int(match[2])))
     return hosts
 
 

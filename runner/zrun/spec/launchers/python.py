@@ -12,15 +12,16 @@ _FLAGS: Final = {"B": "PYTHONDONTWRITEBYTECODE", "O": "PYTHONOPTIMIZE", "s": "PY
 _X_OPTIONS: Final = {"faulthandler": "PYTHONFAULTHANDLER", "utf8": "PYTHONUTF8", "dev": "PYTHONDEVMODE"}
 
 
-def translate(result: Translation) -> None:
+def translate(translation: Translation) -> None:
     """Remove the interpreter and its options from the command. Raises Wrong."""
-    python, *words = result.run
-    if result.follows_path and "setup" not in result.settings and "/" not in python:
-        found = shutil.which(python, path=result.environment.get("PATH"))
-        python = found if found and Path(found).parent != Path(sys.executable).parent else python
+    python, *words = translation.run
+    if translation.follows_path and "setup" not in translation.settings and "/" not in python:
+        on_path = shutil.which(python, path=translation.environment.get("PATH"))
+        python = on_path if on_path and Path(on_path).parent != Path(sys.executable).parent else python
     if python not in ("python", "python3"):
-        result.set("python", python, quoted(python))
-        result.python = str(result.workdir / python) if "/" in python else python
+        translation.set("python", python, quoted(python))
+        translation.python = str(translation.workdir / python) if "/" in python else python
+
     flags = ""
     warnings = []
     module = False
@@ -30,20 +31,22 @@ def translate(result: Translation) -> None:
         value = word[2:]
         if letter in ("m", "W", "X") and not value and words:
             value = words.pop(0)
+
         if letter == "m" and value:
             words = [value, *words]
             module = True
         elif letter == "W":
             warnings.append(value)
-            result.set("env.PYTHONWARNINGS", ",".join(warnings), "python -W")
+            translation.set("env.PYTHONWARNINGS", ",".join(warnings), "python -W")
         elif letter == "X" and value in _X_OPTIONS:
-            result.set(f"env.{_X_OPTIONS[value]}", "1", f"python -X {value}")
+            translation.set(f"env.{_X_OPTIONS[value]}", "1", f"python -X {value}")
         elif letter in _FLAGS or letter == "u":  # ranks are always unbuffered
             flags += letter
             words[:0] = [f"-{value}"] if value else []
         else:
             raise Wrong(f"python's option {quoted(word)} is not supported", "remove it, or run it from a shell script")
+
     for letter in flags.replace("u", ""):
-        result.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
-    result.execute = False
-    result.set_program(words, module=module, no_python=False)
+        translation.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
+    translation.execute = False
+    translation.set_program(words, module=module, no_python=False)

@@ -88,37 +88,42 @@ def parse_with_installed(
     return [(name, value) for name, value in pairs if name not in newer], program
 
 
-def translate(result: Translation, words: list[str], *, legacy: bool = False) -> None:
+def translate(translation: Translation, words: list[str], *, legacy: bool = False) -> None:
     """Translate the words after `torchrun`, or with `legacy` after `torch.distributed.launch`."""
     parser = replace(PARSER, names=(*PARSER.names, "use-env"), flags=(*_FLAGS, "use-env")) if legacy else PARSER
-    pairs, program = parse_with_installed(parser, words, result.notices.append)
+    pairs, program = parse_with_installed(parser, words, translation.notices.append)
     options = dict(pairs)
     extra = [f"--local-rank={LOCAL_RANK}"] if legacy and "use-env" not in options else []
-    apply_options(result, options, program, extra)
+    apply_options(translation, options, program, extra)
 
 
-def apply_options(result: Translation, options: Mapping[str, str], program: list[str], extra: list[str]) -> None:
+def apply_options(translation: Translation, options: Mapping[str, str], program: list[str], extra: list[str]) -> None:
     """Record the meaning of parsed options. Raises Wrong for one that can be neither honoured nor ignored."""
     if "virtual-local-rank" in options:
         hint = "remove it, and select the device with LOCAL_RANK in the script"
         raise Wrong("--virtual-local-rank is not supported, and without it all ranks could use the same GPU", hint)
-    result.set("nproc_per_node", "1")
+
+    translation.set("nproc_per_node", "1")
     for name, value in options.items():
         if name in _FIELDS:
-            result.set(_FIELDS[name], value, f"--{name}")
+            translation.set(_FIELDS[name], value, f"--{name}")
         elif name in _IGNORED:
-            result.ignore(f"--{name}", _IGNORED[name])
+            translation.ignore(f"--{name}", _IGNORED[name])
+
     if "shutdown-timeout" in options:
-        result.set("stop_grace", f"{options['shutdown-timeout']}s", "--shutdown-timeout")
+        translation.set("stop_grace", f"{options['shutdown-timeout']}s", "--shutdown-timeout")
     if "max-restarts" in options:
         restarts = read_integer("--max-restarts", options["max-restarts"])
+        # torchrun has one limit for all faults, so these budgets must not run out before it.
         for fault in ("crash", "hang"):
             if restarts > getattr(Budgets(), fault):
-                result.set(f"restart.budgets.{fault}", str(restarts))
-    if python := result.environment.get("PYTHON_EXEC"):
-        result.set("python", python)
+                translation.set(f"restart.budgets.{fault}", str(restarts))
+
+    if python := translation.environment.get("PYTHON_EXEC"):
+        translation.set("python", python)
+    # --run-path overrides --module and --no-python.
     kinds = () if "run-path" in options else options
-    result.set_program(program, module="module" in kinds, no_python="no-python" in kinds, extra=extra)
+    translation.set_program(program, module="module" in kinds, no_python="no-python" in kinds, extra=extra)
 
 
 def read_integer(option: str, text: str, at_most: int = units.LARGEST) -> int:

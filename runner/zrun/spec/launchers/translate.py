@@ -1,4 +1,8 @@
-"""Reduces a command as people have it to the script, module or program that each rank runs."""
+"""Reduces a command as people have it to the script, module or program that each rank runs.
+
+A command may have several layers, as in `X=1 uv run torchrun train.py`. `_remove_launcher` takes them off the front one
+at a time, and each becomes fields of the job. `_resolve_program` then decides how the ranks run what is left.
+"""
 
 import os
 import re
@@ -28,16 +32,16 @@ _LAUNCHER_MODULES: Final = frozenset(
 _MAX_LAYERS: Final = 200
 
 
-def translate(result: Translation) -> None:
+def translate(translation: Translation) -> None:
     """Translate `result.run` in place. Raises Wrong for an option that would otherwise be lost."""
     try:
         for _ in range(_MAX_LAYERS):
-            if not _remove_launcher(result):
+            if not _remove_launcher(translation):
                 break
-        if not result.run[0].startswith("-"):
-            _resolve_program(result)
-        if result.once_per_node:
-            _run_once_per_node(result, "once_per_node")
+        if not translation.run[0].startswith("-"):
+            _resolve_program(translation)
+        if translation.once_per_node:
+            _run_once_per_node(translation, "once_per_node")
     except (OSError, ValueError) as error:
         raise Wrong(str(error)) from error
 
@@ -51,103 +55,109 @@ def is_tool(scratch: Translation) -> bool:
     return is_installed and not (is_script or scratch.names_launcher)
 
 
-def _remove_launcher(result: Translation) -> bool:
-    first, *rest = result.run
+def _remove_launcher(translation: Translation) -> bool:
+    """Remove the command's first layer, and return whether there was one."""
+    first, *rest = translation.run
     if (assignment := _ASSIGNMENT.fullmatch(first)) and rest:
         name, value = assignment.groups()
         if name in ("MASTER_ADDR", "MASTER_PORT"):
-            result.ignore(name, "zrun sets it for each attempt")
+            translation.ignore(name, "zrun sets it for each attempt")
         else:
-            result.set(f"env.{name}", value, f"{name}=")
-            result.environment = {**result.environment, name: value}
-        result.run = rest
+            translation.set(f"env.{name}", value, f"{name}=")
+            translation.environment = {**translation.environment, name: value}
+        translation.run = rest
         return True
+
     folder, _, name = first.rpartition("/")
-    if result.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
-        result.names_launcher = True
+    if translation.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
+        translation.names_launcher = True
         return False
-    if name in ("torchrun", "deepspeed", "accelerate") and folder and _is_file(result.workdir / folder / "python"):
-        result.set("python", f"{folder}/python")
-        result.python = result.python or str(result.workdir / folder / "python")
+    if name in ("torchrun", "deepspeed", "accelerate") and folder and _is_file(translation.workdir / folder / "python"):
+        translation.set("python", f"{folder}/python")
+        translation.python = translation.python or str(translation.workdir / folder / "python")
+
     match [name, *rest]:
         case ["torchrun" | "zrun", *words] | ["-m", "torch.distributed.run", *words]:
-            torchrun.translate(result, words)
+            torchrun.translate(translation, words)
         case ["-m", "torch.distributed.launch", *words]:
-            torchrun.translate(result, words, legacy=True)
+            torchrun.translate(translation, words, legacy=True)
         case ["deepspeed", *words] | ["-m", "deepspeed.launcher.runner", *words]:
-            deepspeed.translate(result, words)
+            deepspeed.translate(translation, words)
         case ["accelerate", "launch", *words] | ["accelerate-launch", *words]:
-            accelerate.translate(result, words)
+            accelerate.translate(translation, words)
         case ["-m", "accelerate.commands.launch", *words]:
-            accelerate.translate(result, words)
-        case ["composer", *_] if not result.once_per_node:
+            accelerate.translate(translation, words)
+        case ["composer", *_] if not translation.once_per_node:
             raise Wrong(f"run starts {quoted(first)}, which starts the workers itself", "set `once_per_node: true`")
         case ["cd", _, "&&", _, *_]:
-            wrappers.change_directory(result)
+            wrappers.change_directory(translation)
         case [tool, "run", *_] if tool in wrappers.TOOLS:
-            wrappers.translate(result)
+            wrappers.translate(translation)
         case ["env" | "exec" | "nohup", program, *_] if not program.startswith("-"):
-            result.run = rest
+            translation.run = rest
         case _ if _PYTHON.fullmatch(name):
-            python.translate(result)
+            python.translate(translation)
         case _:
             return False
     return True
 
 
-def _resolve_program(result: Translation) -> None:
+def _resolve_program(translation: Translation) -> None:
     """Decide between running a Python script inside the rank, which gives full monitoring, and `launcher: exec`."""
-    first = result.run[0]
-    if first.endswith(".py") and not result.execute and _is_file(result.workdir / first):
+    first = translation.run[0]
+    if first.endswith(".py") and not translation.execute and _is_file(translation.workdir / first):
         return
-    file = result.workdir / first
-    installed = None if "/" in first or _is_file(file) else _find_installed(first, result)
-    head = result.read_head(installed or file)
+
+    file = translation.workdir / first
+    installed = None if "/" in first or _is_file(file) else _find_installed(first, translation)
+    head = translation.read_head(installed or file)
     if shebang := _SHEBANG.match(head):
         if installed:
-            result.run[0] = str(installed)
-        is_typed_path = result.follows_path and is_installed_apart()  # a `python` in front has been set, and wins
+            translation.run[0] = str(installed)
+        is_typed_path = translation.follows_path and is_installed_apart()  # a `python` in front has been set, and wins
         names_other_python = str(Path(shebang[1]).parent) not in (".", *training_folders())
-        if (installed or result.execute or is_typed_path) and names_other_python:
-            result.set("python", shebang[1])
+        if (installed or translation.execute or is_typed_path) and names_other_python:
+            translation.set("python", shebang[1])
         return
-    shell = Path(first).name in _SHELLS
-    result.execute |= result.once_per_node and (installed is not None or "setup" in result.settings)
-    if installed and not (shell or result.execute):
+
+    is_shell = Path(first).name in _SHELLS
+    translation.execute |= translation.once_per_node and (installed is not None or "setup" in translation.settings)
+    if installed and not (is_shell or translation.execute):
         return  # perhaps a launcher that must not run once per rank, so it takes an explicit `launcher: exec`
-    if result.execute or shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
-        result.set("launcher", "exec", quoted(first))
-        script = next((word for word in result.run[1:] if not word.startswith("-")), "")
-        _check_nested_launcher(result, (result.read_head(script) or script) if shell else head)
+    if translation.execute or is_shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
+        translation.set("launcher", "exec", quoted(first))
+        script = next((word for word in translation.run[1:] if not word.startswith("-")), "")
+        _check_nested_launcher(translation, (translation.read_head(script) or script) if is_shell else head)
 
 
-def _check_nested_launcher(result: Translation, script: str) -> None:
+def _check_nested_launcher(translation: Translation, script: str) -> None:
     """A script that starts its own ranks must run once, not once per rank."""
     for line in script.splitlines():
-        if "\0" not in line and (found := _NESTED_LAUNCHER.search(line[:1000].partition("#")[0] + " ")):
-            result.names_launcher = True
-            _run_once_per_node(result, f"a shell script that calls {found[1]}")
+        if "\0" not in line and (match := _NESTED_LAUNCHER.search(line[:1000].partition("#")[0] + " ")):
+            translation.names_launcher = True
+            _run_once_per_node(translation, f"a shell script that calls {match[1]}")
             return
 
 
-def _run_once_per_node(result: Translation, origin: str) -> None:
-    if "nproc_per_node" in result.settings and result.settings["nproc_per_node"].value != "1":
+def _run_once_per_node(translation: Translation, origin: str) -> None:
+    if "nproc_per_node" in translation.settings and translation.settings["nproc_per_node"].value != "1":
         raise Wrong(f"{origin} cannot run once per rank", "leave out the number of ranks")
-    result.set("nproc_per_node", "1", origin)
-    result.set("once_per_node", "true", origin)
+    translation.set("nproc_per_node", "1", origin)
+    translation.set("once_per_node", "true", origin)
 
 
-def _find_installed(name: str, result: Translation) -> Path | None:
+def _find_installed(name: str, translation: Translation) -> Path | None:
     """Look beside the job's interpreter first, because PATH may only have a wrapper such as pyenv's."""
-    is_named = "/" in result.python
-    interpreter = result.python if is_named else default_python()
-    folders = [str(Path(interpreter).parent), result.environment.get("PATH") or env.get("PATH")]
-    found = shutil.which(name, path=os.pathsep.join(folders))
-    follows_path = result.follows_path or (is_installed_apart() and not is_named)
+    is_named = "/" in translation.python
+    interpreter = translation.python if is_named else default_python()
+    folders = [str(Path(interpreter).parent), translation.environment.get("PATH") or env.get("PATH")]
+    program = shutil.which(name, path=os.pathsep.join(folders))
+
+    follows_path = translation.follows_path or (is_installed_apart() and not is_named)
     on_path = shutil.which(name, path=folders[-1]) if follows_path else None
     if on_path and Path(on_path).parent.name != "shims":
-        found = on_path
-    return Path(found).absolute() if found else None
+        program = on_path
+    return Path(program).absolute() if program else None
 
 
 def _is_file(path: Path) -> bool:

@@ -25,7 +25,11 @@ class Setting:
 
 @dataclass(slots=True)
 class Translation:
-    """Each step removes one launcher from the front of `run` and records what its options mean."""
+    """A command on its way to becoming a job.
+
+    Each step of translate.py removes one launcher from the front of `run`. It records that launcher's options as
+    `settings`, and those without an effect as `notices` for the user.
+    """
 
     run: list[str]
     workdir: Path
@@ -47,6 +51,7 @@ class Translation:
     notices: list[str] = field(default_factory=list)
 
     def set(self, path: str, value: str | list[str], origin: str = "") -> None:
+        """Set a field. Without an `origin`, the value is a default, which replaces nothing."""
         if origin or path not in self.settings:
             self.settings[path] = Setting(value, origin)
 
@@ -93,6 +98,7 @@ class OptionParser:
         while rest and rest[0].startswith("-"):
             if (word := rest.pop(0)) == "--":
                 break
+
             name, value = self._split(word)
             if name in self.flags:
                 if value is not None:
@@ -105,6 +111,7 @@ class OptionParser:
                     raise Wrong(f"{word} needs a value", f"if the value starts with --, write {word}=VALUE")
                 value = rest.pop(0)
             options.append((name, value))
+
         return options, rest
 
     def _advise(self, name: str) -> str:
@@ -112,17 +119,20 @@ class OptionParser:
         if name in self.advice:
             return self.advice[name]
         misplaced = "put the script's options after the script"
-        closest = suggest_closest(f"--{name}", [f"--{one}" for one in self.names])
+        closest = suggest_closest(f"--{name}", [f"--{candidate}" for candidate in self.names])
         return f"{closest} Otherwise, {misplaced}" if closest else misplaced
 
     def _split(self, word: str) -> tuple[str, str | None]:
         if word[:2] in self.short:
             return self.short[word[:2]], word[2:].removeprefix("=") or None
+
         option, equals, value = word.partition("=")
         name = option.removeprefix("--").replace("_", "-")
-        matches = [name] if name in self.names else [one for one in self.names if one.startswith(name)]
+        matches = (
+            [name] if name in self.names else [candidate for candidate in self.names if candidate.startswith(name)]
+        )
         if not matches:
             raise Wrong(f"{self.launcher} has no option {quoted(option)}", self._advise(name))
         if len(matches) > 1:
-            raise Wrong(f"{quoted(option)} is ambiguous", " or ".join(f"--{one}" for one in matches))
+            raise Wrong(f"{quoted(option)} is ambiguous", " or ".join(f"--{candidate}" for candidate in matches))
         return matches[0], value if equals else None

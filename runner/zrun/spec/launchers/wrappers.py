@@ -27,21 +27,22 @@ _TEMPORARY: Final = ("--with", "-w", "--with-editable", "--with-requirements", "
 _KEEP_ENVIRONMENT: Final = "add the packages to the project with `uv add`, or create the environment in setup"
 
 
-def change_directory(result: Translation) -> None:
-    _, folder, _, *rest = result.run
-    if folder == "-" or "setup" in result.settings:
+def change_directory(translation: Translation) -> None:
+    _, folder, _, *rest = translation.run
+    if folder == "-" or "setup" in translation.settings:
         raise Wrong(f"cannot follow `cd {folder}` here", "set workdir")
-    earlier = result.settings["workdir"].value if "workdir" in result.settings else "."
-    result.set("workdir", folder if folder.startswith("/") or earlier == "." else f"{earlier}/{folder}", "cd")
-    result.workdir /= folder
-    result.run = rest
+    earlier = translation.settings["workdir"].value if "workdir" in translation.settings else "."
+    translation.set("workdir", folder if folder.startswith("/") or earlier == "." else f"{earlier}/{folder}", "cd")
+    translation.workdir /= folder
+    translation.run = rest
 
 
-def translate(result: Translation) -> None:
+def translate(translation: Translation) -> None:
     """Remove `TOOL run` and its options from the command. Raises Wrong."""
-    tool, _, *rest = result.run
+    tool, _, *rest = translation.run
     name = tool.rpartition("/")[2]
     words = [tool, "run"]
+
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
         if (word := rest.pop(0)) == "--":
             break
@@ -51,10 +52,12 @@ def translate(result: Translation) -> None:
         if name == "uv" and option in _TEMPORARY:
             raise Wrong(f"uv deletes the environment of {option} before the ranks start", _KEEP_ENVIRONMENT)
         words += [word, rest.pop(0)] if rest and word in TOOLS[name].split() else [word]
+
     if not rest:
         raise Wrong(f"{name} run has no command", f"{shlex.join(words)} train.py")
-    if name == "uv" and "# /// script" in result.read_head(rest[0]).splitlines():
+    if name == "uv" and "# /// script" in translation.read_head(rest[0]).splitlines():
         raise Wrong(f"{quoted(rest[0])} lists its own dependencies, which is not supported", _KEEP_ENVIRONMENT)
-    earlier = [str(result.settings["setup"].value)] if "setup" in result.settings else []
-    result.set("setup", " && ".join([*earlier, shlex.join([ENTER, *words])]), f"{name} run")
-    result.run = ["-m", *rest[1:]] if rest[0] == "--module" else rest
+
+    earlier = [str(translation.settings["setup"].value)] if "setup" in translation.settings else []
+    translation.set("setup", " && ".join([*earlier, shlex.join([ENTER, *words])]), f"{name} run")
+    translation.run = ["-m", *rest[1:]] if rest[0] == "--module" else rest

@@ -31,16 +31,21 @@ def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
         raise UsageError(f"--env-file {path} cannot be read: {reason}") from None
+
     values: dict[str, str] = {}
     for entry in parse_stream(io.StringIO(text)):
-        written = entry.original.string
+        source = entry.original.string
         name = entry.key
         value = entry.value
         if name is None and not entry.error:
             continue
         if name is None or value is None or "\0" in value or not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
-            line = entry.original.line + written[: len(written) - len(written.lstrip())].count("\n")
+            # An entry's text begins with the blank lines before it.
+            line = entry.original.line + source[: len(source) - len(source.lstrip())].count("\n")
             raise UsageError(f"{path}:{line}: expected NAME=VALUE")
-        literal = written.partition("=")[2].lstrip().startswith("'")
-        values[name] = value if literal else "".join(one.resolve({**known, **values}) for one in parse_variables(value))
+
+        is_single_quoted = source.partition("=")[2].lstrip().startswith("'")
+        values[name] = (
+            value if is_single_quoted else "".join(part.resolve({**known, **values}) for part in parse_variables(value))
+        )
     return values

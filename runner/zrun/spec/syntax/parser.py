@@ -52,7 +52,7 @@ def parse(source: Source) -> Node:
 def _events(source: Source) -> Iterator[Any]:
     yaml = YAML(typ="safe", pure=True)
     try:
-        yield from yaml.parse(io.StringIO(_LINE_START.sub(lambda found: found[0].replace("\xa0", " "), source.text)))
+        yield from yaml.parse(io.StringIO(_LINE_START.sub(lambda match: match[0].replace("\xa0", " "), source.text)))
     except MarkedYAMLError as error:
         raise BadYaml(_explain_error(source, error)) from error
     except ReaderError as error:
@@ -68,16 +68,19 @@ def _explain_error(source: Source, error: MarkedYAMLError) -> Problem:
     mark = error.problem_mark or error.context_mark
     index = min(mark.index if mark is not None else 0, len(source.text))
     span = Span(source, index, index + 1)
-    what = str(error.problem or error.context or "not YAML")
+    message = str(error.problem or error.context or "not YAML")
+
     if source.text[index : index + 1] == "\t":
         return Problem(span, "a tab is not allowed before or between fields", "spaces", "replace the tab by two spaces")
-    if "mapping values are not allowed" in what:
+    if "mapping values are not allowed" in message:
         hint = "put the value in quotes if the colon belongs to it, or check the indentation"
         return Problem(span, "a second ': ' on one line, or a line indented too far", "key: value", hint)
-    if "undefined alias" in what:
-        return Problem(span, what, "an anchor (&name) above its use")
+    if "undefined alias" in message:
+        return Problem(span, message, "an anchor (&name) above its use")
     context = f" {error.context}" if error.context else ""
-    return Problem(span, f"not YAML: {what}{context}", "", "check brackets, quotes and indentation around this place")
+    return Problem(
+        span, f"not YAML: {message}{context}", "", "check brackets, quotes and indentation around this place"
+    )
 
 
 @dataclass(slots=True)
@@ -87,11 +90,17 @@ class _OpenNode:
     node: SequenceNode | MappingNode
     anchor: str | None
     weight: int = 1
+    """The number of values in it, with aliases expanded. A small file can expand to a huge one."""
     key: Scalar | None = None
+    """In a mapping, the key that awaits its value."""
 
 
 class _Builder:
-    """Builds the tree from events. Uses an explicit stack, so that deep nesting cannot overflow Python's."""
+    """Builds the tree from events. Uses an explicit stack, so that deep nesting cannot overflow Python's.
+
+    The start of a list or a block pushes an open node, and its end pops it. Each finished value is placed in the node
+    on top of the stack, or becomes the root. An alias places its anchor's node once more.
+    """
 
     def __init__(self, source: Source) -> None:
         self.source = source
@@ -102,6 +111,7 @@ class _Builder:
 
     def take(self, event: Event) -> None:
         span = Span(self.source, event.start_mark.index, max(event.start_mark.index, event.end_mark.index))
+
         match event:
             case DocumentStartEvent():
                 self._documents += 1
@@ -137,7 +147,7 @@ class _Builder:
             self._anchors[anchor] = (node, weight)
 
     def _alias(self, event: AliasEvent, span: Span) -> None:
-        if any(one.anchor == event.anchor for one in self._stack):
+        if any(open_node.anchor == event.anchor for open_node in self._stack):
             self._refuse(span, f"*{event.anchor} is inside &{event.anchor}: recursive aliases are not allowed")
         if event.anchor not in self._anchors:
             self._refuse(span, f"*{event.anchor} has no anchor", f"&{event.anchor} above its use")
@@ -149,10 +159,12 @@ class _Builder:
         if not self._stack:
             self.root = node
             return
+
         parent = self._stack[-1]
         parent.weight += weight
-        if sum(one.weight for one in self._stack) > MAX_VALUES:
+        if sum(open_node.weight for open_node in self._stack) > MAX_VALUES:
             self._refuse(span, f"the file expands to more than {MAX_VALUES:,} values here", "a job file")
+
         if isinstance(parent.node, SequenceNode):
             parent.node.items.append(node)
         elif parent.key is None:

@@ -24,7 +24,7 @@ class Source:
 
     def place(self, index: int) -> tuple[int, int, str]:
         """Return the 1-based line and column of an offset, and the line's text."""
-        starts = [0, *(found.end() for found in _BREAK.finditer(self.text))]
+        starts = [0, *(line_break.end() for line_break in _BREAK.finditer(self.text))]
         number = bisect.bisect_right(starts, index)
         start = starts[number - 1]
         line = _BREAK.split(self.text[start:], maxsplit=1)[0]
@@ -65,6 +65,7 @@ class Problem:
 
 
 def _excerpt(number: int, column: int, line: str, length: int) -> list[str]:
+    """Return the source line, cut to fit around the column, and a line of carets below the mistake."""
     start = 0 if column <= WIDTH - 20 else column - 1 - WIDTH // 2
     shown = line[start : start + WIDTH]
     before = column - 1 - start
@@ -118,8 +119,8 @@ class Problems:
 
     def rendered(self) -> tuple[str, ...]:
         """Format the errors in file order, followed by errors in options."""
-        ordered = sorted(self.found, key=lambda one: (not one.span.source.is_file, one.span.start))
-        texts = tuple(one.render() for one in ordered)
+        ordered = sorted(self.found, key=lambda problem: (not problem.span.source.is_file, problem.span.start))
+        texts = tuple(problem.render() for problem in ordered)
         return (*texts, f"... and {self.more} more") if self.more else texts
 
 

@@ -43,14 +43,18 @@ def split(text: str, variables: Variables | None = None) -> list[str]:
             command = quoted(" ".join(token[0] for token in line))
             hint = "run takes one command; if these are arguments, end the previous line with a backslash"
             raise Wrong(f"the line {command} starts a second command", hint)
+
         for token in line:
             word = check_length(token[0])
             if word == "&&" and _follows_cd(words):
                 words.append(word)
                 continue
+
             _reject_shell_syntax(REFERENCE.sub("_", word).removeprefix("~") if variables else word)
-            assigns = all(_ASSIGNMENT.match(one) for one in chain([word], words))
+            # As in a shell, NAME=VALUE is an assignment only before the command's first other word.
+            assigns = all(_ASSIGNMENT.match(other) for other in chain([word], words))
             words += _expand(word, variables, assigns=assigns) if variables else [_QUOTED.sub(_unquote, word)]
+
     if not words:
         raise Wrong("nothing to run")
     return words
@@ -64,11 +68,12 @@ def _follows_cd(words: list[str]) -> bool:
 def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
     """Expand and unquote a word. The value of an unquoted variable is split at blanks, except in an assignment."""
 
-    def inside_quotes(found: re.Match[str]) -> str:
-        return variables.require(found) if found[0][0] == "$" else found[0][1].strip("\n")
+    def inside_quotes(match: re.Match[str]) -> str:
+        return variables.require(match) if match[0][0] == "$" else match[0][1].strip("\n")
 
     name = word[: word.index("=") + 1] if assigns else ""
     home, rest = variables.split_home(word[len(name) :])
+    # Each field collects the pieces of one resulting argument. An empty string is a piece, so `""` stays one.
     fields = [[name + home] if name or home else []]
     for piece in _PIECE.finditer(rest):
         if piece["plain"] or piece["braced"]:
@@ -93,6 +98,7 @@ def unfold(value: str, source: str) -> str:
     """
     if "\n" not in source or source.startswith("|"):
         return value
+
     lines = [line.strip() for line in source.splitlines()]
     if source.startswith(">"):
         lines = lines[1:]
@@ -100,6 +106,8 @@ def unfold(value: str, source: str) -> str:
         lines = [line.replace("''", "'") for line in (lines[0][1:], *lines[1:-1], lines[-1][:-1])]
     elif source.startswith('"'):
         lines = [re.sub(r'\\(["\\])', r"\1", line) for line in (lines[0][1:], *lines[1:-1], lines[-1][:-1])]
+
+    # Find each source line in the value, and put its break back if it ends in a comment or a continuation.
     end = 0
     for line in filter(None, lines):
         start = value.find(line, end)
@@ -128,6 +136,7 @@ def _lines(text: str) -> list[list[re.Match[str]]]:
 
 
 def _is_command(line: list[re.Match[str]], previous_word: str) -> bool:
+    """Return whether a further line looks like a command of its own, rather than more arguments."""
     first = line[0]
     if first.string[first.start() - 1] != "\n" or first[0].startswith("-") or "=" in first[0]:
         return False  # indented, an option or an override
@@ -137,26 +146,26 @@ def _is_command(line: list[re.Match[str]], previous_word: str) -> bool:
 
 
 def _reject_shell_syntax(word: str) -> None:
-    if found := _EXPANSION.search(_QUOTED.sub(_expandable_part, word)):
+    if match := _EXPANSION.search(_QUOTED.sub(_expandable_part, word)):
         hint = "write the value, or pass it after -- at launch; text in single quotes is passed as it is"
-        raise Wrong(f"{quoted(found[0])} is not expanded, because zrun runs no shell", hint)
-    if found := _TYPOGRAPHIC.search(_QUOTED.sub("_", word)):
+        raise Wrong(f"{quoted(match[0])} is not expanded, because zrun runs no shell", hint)
+    if match := _TYPOGRAPHIC.search(_QUOTED.sub("_", word)):
         hint = "retype it with plain spaces, dashes and quotes, or put it in quotes to pass it as it is"
-        raise Wrong(f"{quoted(word)} contains the character {unicodedata.name(found[0])}", hint)
+        raise Wrong(f"{quoted(word)} contains the character {unicodedata.name(match[0])}", hint)
     if _OPERATOR.search(_QUOTED.sub("_", word)) and not _SPECIAL_TOKEN.fullmatch(word):
         raise Wrong(f"{quoted(word)} is shell syntax, but zrun runs no shell", _advise_on_operator(word))
 
 
 def _advise_on_operator(word: str) -> str:
     if "&&" in word or word.endswith(";"):
-        meant = "put earlier commands in setup; only a leading `cd DIR && ` may stay"
+        advice = "put earlier commands in setup; only a leading `cd DIR && ` may stay"
     elif word.endswith("&"):
-        meant = "remove it, and use `zrun launch --detach`"
+        advice = "remove it, and use `zrun launch --detach`"
     elif ">" in word or word.startswith("|") or word.endswith("|tee"):
-        meant = "remove the redirection: all output is kept, and `zrun logs` prints it"
+        advice = "remove the redirection: all output is kept, and `zrun logs` prints it"
     else:
-        meant = "move the command into a shell script"
-    return f"{meant}. If it is an argument for the script, put it in quotes"
+        advice = "move the command into a shell script"
+    return f"{advice}. If it is an argument for the script, put it in quotes"
 
 
 def _expandable_part(piece: re.Match[str]) -> str:

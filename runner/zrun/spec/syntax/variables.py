@@ -52,7 +52,9 @@ class Variables:
     def expand(self, text: str) -> str:
         """Expand `text`, leaving references without a value as they are."""
         home, rest = self.split_home(text)
-        return home + REFERENCE.sub(lambda found: found[0] if (value := self.resolve(found)) is None else value, rest)
+        return home + REFERENCE.sub(
+            lambda reference: reference[0] if (value := self.resolve(reference)) is None else value, rest
+        )
 
     def split_home(self, text: str) -> tuple[str, str]:
         """Return the directory that a leading `~` stands for, or an empty string, and the remaining text."""

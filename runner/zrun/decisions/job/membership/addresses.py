@@ -26,24 +26,30 @@ def choose_addresses(nodes: Sequence[Member], interface: str) -> dict[str, str]:
 
 
 def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
-    """Return `addresses`, with the coordinator's node on the other nodes' network if it is known by another one.
+    """Return `addresses`, with that of the `first` node, the coordinator's, moved to the other nodes' network.
 
-    The others' addresses have reached it. Its own is only what its name resolves to locally.
+    The other nodes' addresses are known to work, because they have reached the coordinator. The first node's is only
+    what its name resolves to locally, which may be on another network.
     """
     try:
         others = [ip_address(address) for name, address in addresses.items() if name != first.name]
     except ValueError:
-        return addresses
-    own = [ip_interface(address) for address in first.networks.values()]
-    near = [str(one.ip) for one in own if not one.ip.is_loopback and others and all(ip in one.network for ip in others)]
+        return addresses  # a host name does not show its network
+
+    interfaces = [ip_interface(address) for address in first.networks.values()]
+    near = [
+        str(interface.ip)
+        for interface in interfaces
+        if not interface.ip.is_loopback and others and all(ip in interface.network for ip in others)
+    ]
     return addresses | {first.name: near[0]} if near and addresses[first.name] not in near else addresses
 
 
 def _find_shared_address(networks: Mapping[str, str], others: Sequence[str]) -> str:
     """Return an address on one of the other nodes' networks, or else any address except loopback."""
-    own = [ip_interface(address) for address in networks.values()]
-    near = [one for one in own if any(ip_address(other) in one.network for other in others)]
-    far = [one for one in own if not one.ip.is_loopback]
+    interfaces = [ip_interface(address) for address in networks.values()]
+    near = [interface for interface in interfaces if any(ip_address(other) in interface.network for other in others)]
+    far = [interface for interface in interfaces if not interface.ip.is_loopback]
     return str((near or far)[0].ip) if near or far else ""
 
 

@@ -29,10 +29,12 @@ def drain_nodes(context: EventContext) -> None:
     job = context.job
     if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None or forbids_restarts(job):
         return
+
     unhealthy = _unhealthy(job)
     slow = _slow(job)
     if not (unhealthy or slow) or len(find_replacements(job)) < max(1, len(unhealthy)):
         return
+
     if unhealthy:
         node, why = min(unhealthy.items())
         incident = context.open_incident(FaultClass.HARDWARE, f"node {node}: {why}")
@@ -44,6 +46,7 @@ def drain_nodes(context: EventContext) -> None:
         node = slow[0].node
         why = job.current.slow[slow[0].node]
         job.spent.replaced_stragglers[slow[0].node_rank] = node
+
     exclude(context, node, why)
     restart_gracefully(context, context.spec.stop_grace_s, f"replacing {node}: {why}")
 
@@ -58,12 +61,16 @@ def replacements_wanted(job: Job) -> int:
 
 
 def _unhealthy(job: Job) -> dict[str, str]:
-    """A job that has never saved would lose all its work, so it runs for as long as it can."""
+    """Return the hardware problems of the nodes that are worth replacing.
+
+    A job that has never saved would lose all its work, so it runs for as long as it can.
+    """
     saves = job.checkpoints or (job.script_save is not None and job.script_save.save.obeys)
     restartable = saves and job.spec is not None and job.spec.restart.policy != "never"
     return unhealthy_members(job) if restartable else {}
 
 
 def _slow(job: Job) -> list[NodeAssignment]:
+    """Return the slow nodes, except at a node rank whose node has been replaced for slowness before."""
     assignments = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
     return [assignment for assignment in assignments if assignment.node_rank not in job.spent.replaced_stragglers]

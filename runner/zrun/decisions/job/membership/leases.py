@@ -1,9 +1,14 @@
-"""Decides when a node that is out of contact has certainly stopped its ranks. Times are on the silence clock.
+"""Decides when a node that is out of contact has certainly stopped its ranks.
 
-An agent's lease is renewed by contact with the coordinator, and also by every collective that its ranks complete with
-all other nodes (agent/decisions/joint_progress.py). The coordinator sees those collectives through a witness: the node
-of the attempt that reported last. So an absent node's lease is *extended* until the witness has been in contact, with
-no collective, for a whole lease of that absence. If the absent agent is proved dead, a few seconds are enough.
+A node stops its ranks before its lease expires, and only then may the job restart without it. But contact with the
+coordinator is not all that renews a lease. So does every collective that the node's ranks complete with all other nodes
+(agent/decisions/joint_progress.py), so an absent node may rightly still be training.
+
+The coordinator sees those collectives through a *witness*: the node of the attempt that reported last. An absent node's
+lease counts as *extended* until the witness has shown no collective for a whole lease of that absence. If the absent
+agent is proved dead, a few seconds are enough.
+
+Times are on the coordinator's silence clock, which leaves out the coordinator's own stalls.
 """
 
 from collections.abc import Sequence
@@ -48,10 +53,10 @@ def is_proved_down(absence: Absence, witness: Witness) -> bool:
 
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
     """Return the absent nodes whose ranks may still be running because the attempt has made progress."""
-    if any(one.lost and (one.died is None or now - one.died >= lease_s) for one in absent):
+    if any(absence.lost and (absence.died is None or now - absence.died >= lease_s) for absence in absent):
         return frozenset()  # no collective has included all nodes for a lease
     return frozenset(
-        one.node
-        for one in absent
-        if not (one.lost or witness.covers(one.since, lease_s) or is_proved_down(one, witness))
+        absence.node
+        for absence in absent
+        if not (absence.lost or witness.covers(absence.since, lease_s) or is_proved_down(absence, witness))
     )

@@ -1,4 +1,9 @@
-"""Acts on node faults: strikes after an attempt, and the node checks before a start, of spares and after a hang."""
+"""Acts on node faults: strikes after an attempt, and the node checks before a start, of spares and after a hang.
+
+A *strike* counts a fault toward a node's quarantine (scheduling/node_quarantine.py). A *node check* tests the nodes and
+their links (scheduling/node_check.py). To request one, the job sets a timer that holds the next attempt back. The
+coordinator then runs the check, and its result arrives as a `NodesChecked` event.
+"""
 
 from dataclasses import replace
 from typing import Final
@@ -31,7 +36,7 @@ def find_broken_nodes(incident: Incident) -> tuple[str, ...]:
     """Return the nodes with a hardware fault in this incident."""
     if incident.fault is not FaultClass.HARDWARE or incident.verdict is None or incident.verdict.node is None:
         return ()
-    others = [one.node for one in incident.failures if one.code == ErrorCode.DEVICE_HARDWARE]
+    others = [failure.node for failure in incident.failures if failure.code == ErrorCode.DEVICE_HARDWARE]
     return tuple(dict.fromkeys([incident.verdict.node, *others]))
 
 
@@ -40,12 +45,14 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
     job = context.job
     if job.policy < Policy.V2:
         return
+
     of_node = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
     lost = [node for node in incident.lost_nodes if (of_node or job.nodes[node].silent) and not job.nodes[node].fenced]
     if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
         lost = []  # every process was lost at once, which points to no node
-    crashed = [one.node for one in incident.failures if one.code == ErrorCode.SHIM_DIED]
+    crashed = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
     broken = find_broken_nodes(incident)
+
     why = f"incident {incident.number} of {job.job}"
     for node in dict.fromkeys([*broken, *lost, *crashed]):
         context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
@@ -62,6 +69,7 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
         or verdict.fault is not FaultClass.HANG
     ):
         return False
+
     if suspected is None:
         return not names_culprit(verdict)
     spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
@@ -88,6 +96,7 @@ def request_start_check(context: EventContext, nodes: tuple[str, ...]) -> bool:
     was_checked = job.start_check is not None and job.start_check.after_attempt == job.attempt
     if not watchdog.node_check_at_start or len(nodes) < 2 or not is_first or was_checked:
         return False
+
     job.start_check = StartCheck(job.attempt, nodes)
     context.set_timer(START_CHECK, _check_limit_s(watchdog.node_check_s or NODE_CHECK_S))
     context.set_reason(f"checking {len(nodes)} nodes before the start")
@@ -122,25 +131,32 @@ def incident_under_check(job: Job) -> Incident | None:
 
 
 def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
+    """Add the result of the check after a hang to its incident, and restart without the nodes that failed it."""
     job = context.job
     incident = incident_under_check(job)
     if incident is None or incident.number != event.incident or incident.verdict is None or job.current is None:
         return
+
     context.cancel_timers(NODE_CHECK)
     _report_slow_nodes(context, event)
+
     verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
     if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
     incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
+
     for node, problem in event.faulty.items():
         why = f"the node check after incident {incident.number} of {job.job}"
         context.actions.append(StrikeNode(node, why, context.number, hardware=True))
         if can_continue_without(job, [node]):
             _restart_without(context, incident, node, f"it failed the node check: {problem}")
+
     for node, problem in event.set_aside.items():
         why = f"an overdue node check after incident {incident.number} of {job.job}"
         context.actions.append(StrikeNode(node, why, context.number))  # an ordinary strike, since it may only be slow
         _restart_without(context, incident, node, f"the node check set it aside: {problem}")
+
+    # A bad link does not show which end is at fault, so one end leaves only while replacements are left over.
     used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
     for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")

@@ -38,20 +38,24 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     if node.boot and node.boot != event.boot:
         node.past_boots.add(node.boot)
         node.unfit = node.excluded = ""
+
     node.boot, node.doing, node.attempt, node.seen = event.boot, event.doing, event.attempt, event.seen
     node.settled, node.collected = event.settled, event.collected
     node.stopped_at, node.saved_at, node.step = event.stopped_at, event.saved_at, event.step
     node.leaving_in_s, node.warned = event.leaving_in_s, event.warned
     node.leaving_why = event.leaving_why
+
     node.hardware_problem = event.hardware_problem
     (context.job.unhealthy.add if node.hardware_problem else context.job.unhealthy.discard)(node.name)
     _record_leftovers(context, node, event)
+
     node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
     node.labels, node.networks, node.common = event.labels, event.networks, event.common
     node.host = event.host
     node.snapshot = event.snapshot
     node.persisted = event.persisted
     node.disposable = event.disposable
+
     if node.silent and is_member(context.job, node.name) and context.job.stage in TRAINING:
         context.set_reason(f"{node.name} reconnected")
     if node.excused:
@@ -62,6 +66,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node.gone = ""
     node.fenced = False
     context.cancel_timers(LEASE + event.node)
+
     current = context.job.current
     if current is not None and event.attempt == current.number and event.ranks and current.assignment_of(event.node):
         current.ranks[event.node] = event.ranks
@@ -107,6 +112,7 @@ def _record_store_port(context: EventContext, event: NodeHeard) -> None:
         or not event.master_port
     ):
         return
+
     if event.boot == assignment.boot and event.master_port != current.master_port:
         if current.master_port:
             context.record("store-moved", attempt=current.number, node=event.node, port=event.master_port)
@@ -197,25 +203,26 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     current = job.current
     in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
     occupied = current is not None and not job.over and (in_use or not current.down)
-    found = (
+    devices_by_node = (
         {assignment.node: assignment.devices for assignment in current.assignments}
         if current is not None and occupied
         else {}
     )
+
     for node in job.nodes.values():
         alive = node.doing not in DEAD or bool(node.stuck)
-        if alive and node.name not in found and not node.silent:
-            found[node.name] = node.devices
-    return found
+        if alive and node.name not in devices_by_node and not node.silent:
+            devices_by_node[node.name] = node.devices
+    return devices_by_node
 
 
 def fence_stale_nodes(context: EventContext) -> list[Member]:
     """Fence and return the nodes that have not reconnected, after a scheduler has killed the previous allocation."""
-    old = [node for node in context.job.nodes.values() if not node.fresh]
-    for node in old:
+    stale_nodes = [node for node in context.job.nodes.values() if not node.fresh]
+    for node in stale_nodes:
         node.silent = node.fenced = True
         context.cancel_timers(LEASE + node.name)
-    return old
+    return stale_nodes
 
 
 def is_member(job: Job, node: str) -> bool:
@@ -270,7 +277,7 @@ def members(job: Job) -> list[Member]:
 def unhealthy_members(job: Job) -> dict[str, str]:
     """Return the hardware problems that the nodes of the latest attempt report."""
     nodes = job.nodes.values() if job.unhealthy else ()
-    return {n.name: n.hardware_problem for n in nodes if n.hardware_problem and is_member(job, n.name)}
+    return {node.name: node.hardware_problem for node in nodes if node.hardware_problem and is_member(job, node.name)}
 
 
 def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> bool:

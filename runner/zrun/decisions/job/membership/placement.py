@@ -47,11 +47,13 @@ def choose_nodes(
             why_not.append(f"{node.name} {obstacle}")
         else:
             (unhealthy if node.hardware_problem else good).append(node.name)
+
     if len(good) < spec.nodes_min:
         unhealthy.sort(key=lambda name: name not in prefer)
         good += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(good)]
     if len(good) < spec.nodes_min:
         return NodeSelection((), _describe_shortage(len(good), spec.nodes_min, why_not))
+
     chosen = _assign_node_ranks(good, max(spec.nodes_min, spec.nodes_max), prefer, spares)
     fewer = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
     return NodeSelection(chosen, f"on {', '.join(chosen)}{fewer}")
@@ -59,9 +61,9 @@ def choose_nodes(
 
 def count_ranks(node: Member, spec: JobSpec) -> int:
     """Return how many ranks the node runs, or 0 if its agent decides."""
-    own = node.labels.get(NPROC, "") if spec.torchrun is not None else ""
-    if own.isascii() and own.isdigit() and len(own) < 6:
-        return int(own)
+    label = node.labels.get(NPROC, "") if spec.torchrun is not None else ""
+    if label.isascii() and label.isdigit() and len(label) < 6:
+        return int(label)
     return spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else 0
 
 
@@ -83,18 +85,20 @@ def choose_spares(
 
 
 def _assign_node_ranks(good: list[str], most: int, prefer: Sequence[str], spares: Sequence[str]) -> tuple[str, ...]:
+    """Order up to `most` of the `good` nodes. Those in `prefer` keep their order, and new nodes fill their gaps."""
     usable = set(good)
-    again = set([name for name in prefer if name in usable][:most])
-    others = sorted((name for name in good if name not in again), key=lambda name: (name not in spares, name))
-    free = most - len(again)
+    kept_nodes = set([name for name in prefer if name in usable][:most])
+    others = sorted((name for name in good if name not in kept_nodes), key=lambda name: (name not in spares, name))
+
+    vacancies = most - len(kept_nodes)
     chosen: list[str] = []
     for name in prefer:
-        if name in again:
+        if name in kept_nodes:
             chosen.append(name)
-        elif free and others:
+        elif vacancies and others:
             chosen.append(others.pop(0))
-            free -= 1
-    return (*chosen, *others[:free])
+            vacancies -= 1
+    return (*chosen, *others[:vacancies])
 
 
 def check_placement(name: str, report: NodeReport, spec: JobSpec) -> str:
@@ -108,8 +112,8 @@ def check_placement(name: str, report: NodeReport, spec: JobSpec) -> str:
 
 def _has_placement_rules(spec: JobSpec) -> bool:
     """Return whether the job has placement rules. Most have none, which saves checking thousands of nodes."""
-    wanted = spec.placement
-    return bool(wanted.hosts or wanted.exclude or wanted.labels or wanted.interface != "auto")
+    rules = spec.placement
+    return bool(rules.hosts or rules.exclude or rules.labels or rules.interface != "auto")
 
 
 def _check_eligibility(node: Member, spec: JobSpec) -> str:
@@ -120,19 +124,20 @@ def _check_rules(node: Member, spec: JobSpec) -> str:
     """Return why the job's placement rules exclude the node, or ""."""
     if not _has_placement_rules(spec):
         return ""
-    wanted = spec.placement
+    rules = spec.placement
     names = {node.name, node.labels.get(HOST, node.name)}
-    if wanted.hosts and names.isdisjoint(wanted.hosts):
+    if rules.hosts and names.isdisjoint(rules.hosts):
         return "is not among placement.hosts"
-    if not names.isdisjoint(wanted.exclude):
+    if not names.isdisjoint(rules.exclude):
         return "is in placement.exclude"
-    for key, value in wanted.labels.items():
+
+    for key, value in rules.labels.items():
         if node.labels.get(key) != value:
             has = f"the label {key}={node.labels[key]}" if key in node.labels else f"no label {key}"
             return f"has {has}, but placement.labels requires {key}={value}"
-    if wanted.interface != "auto" and spec.nodes_max > 1 and wanted.interface not in node.networks:
+    if rules.interface != "auto" and spec.nodes_max > 1 and rules.interface not in node.networks:
         has = ", ".join(sorted(node.networks)) or "none"
-        return f"has no network interface {wanted.interface} with an address (it has {has})"
+        return f"has no network interface {rules.interface} with an address (it has {has})"
     return ""
 
 

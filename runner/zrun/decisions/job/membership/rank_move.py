@@ -24,23 +24,30 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
     """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
     if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
         return None
+
     before, attempt = job.attempts[-2:]
     earlier = job.incidents[before.incident - 1] if before.incident is not None else None
     verdict = incident.verdict
     node = _sole_culprit(incident)
     if earlier is None or earlier.verdict is None or verdict is None or node is None:
         return None
+
     if growth_of(verdict) is not None:
         return None  # it would grow on any node
     if _sole_culprit(earlier) != node or earlier.verdict.same_as != verdict.same_as:
         return None
+
     step = _failed_step(incident)
     reproducible = step == _failed_step(earlier) or attempt.completed <= attempt.best_before
     # A job that still advances is not worth moving if that would discard its only snapshots.
     if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
         return None
-    last = job.spent.move
-    if last is not None and (job.best_step < last.step or (not reproducible and last.same_as == verdict.same_as)):
+
+    # Do not move again until the job has passed the last move's step, nor twice for one sporadic failure.
+    last_move = job.spent.move
+    if last_move is not None and (
+        job.best_step < last_move.step or (not reproducible and last_move.same_as == verdict.same_as)
+    ):
         return None
     return RankMove(node, incident.number, verdict.same_as, max(step, job.best_step + 1), reproducible)
 
@@ -62,6 +69,7 @@ def check_failure_stayed(context: EventContext) -> None:
     move.resolved = True
     if job.current is None or job.current.assignment_of(move.node):
         return
+
     incident = job.incidents[move.incident - 1]
     incident.decision += f"; step {move.step} then succeeded elsewhere, so the fault is {move.node}'s"
     context.update_incident(incident)
@@ -69,13 +77,14 @@ def check_failure_stayed(context: EventContext) -> None:
 
 
 def _sole_culprit(incident: Incident) -> str | None:
+    """Return the only node on which the incident's failure occurred, if the node itself may be the cause."""
     verdict = incident.verdict
     if verdict is None or incident.fault not in _MAY_BE_LOCAL or incident.waited:
         return None
     if incident.fault is FaultClass.CRASH and verdict.failure and verdict.failure.signal in EXTERNAL_SIGNALS:
         return None
     alike = set(verdict.alike)
-    elsewhere = any(one.rank in alike and one.node != verdict.node for one in incident.failures)
+    elsewhere = any(failure.rank in alike and failure.node != verdict.node for failure in incident.failures)
     return verdict.node if names_culprit(verdict) and not elsewhere else None
 
 

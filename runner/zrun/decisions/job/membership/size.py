@@ -21,6 +21,7 @@ def required_nodes(job: Job) -> int | None:
 
 
 def _nodes_for_stream(job: Job) -> int | None:
+    """Return the number of nodes on which the ranks' own streams can resume, or None if they set no limit."""
     spec = job.spec
     if spec is None or spec.nodes_min >= spec.nodes_max or spec.checkpoint.resume == "never":
         return None
@@ -37,6 +38,7 @@ def _nodes_for_stream(job: Job) -> int | None:
 
 
 def _nodes_for_checkpoint(job: Job) -> int | None:
+    """Return the number of nodes on which the script's checkpoint loads, or None if the job can do without it."""
     spec = job.spec
     saved = job.script_save
     if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:

@@ -1,4 +1,8 @@
-"""What follows from the data files that a script appends to: a restart runs it from the top and repeats their rows."""
+"""Tracks the data files that a script appends to.
+
+A restart runs the script from the top, and so repeats their rows. A script that appends and takes no training step is
+therefore not restarted by default. For any other, the files that may have duplicates are reported.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -18,7 +22,7 @@ def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> 
 
 def reason_not_to_repeat(job: Job) -> str:
     """Return why the script should not be restarted unless the user asks, or ""."""
-    if job.current is None or any(one.completed or one.last_step for one in job.attempts):
+    if job.current is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
         return ""
     names = sorted({PurePath(path).name for paths in job.current.appended.values() for path in paths})
     return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
@@ -26,5 +30,7 @@ def reason_not_to_repeat(job: Job) -> str:
 
 def appended_twice(job: Job) -> list[str]:
     """Return the files that several attempts appended to."""
-    counts = Counter(path for one in job.attempts for path in {p for paths in one.appended.values() for p in paths})
+    counts = Counter(
+        path for attempt in job.attempts for path in {p for paths in attempt.appended.values() for p in paths}
+    )
     return sorted(path for path, count in counts.items() if count > 1)[:MAX_FILES]

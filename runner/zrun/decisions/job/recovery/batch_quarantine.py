@@ -4,6 +4,9 @@ If the failure then recurs on another batch before the skipped batch's step comp
 quarantine is lifted.
 
 Under Trainer and Lightning, the quarantine names the step and not the batch, and the next batch is in the next step.
+
+To *quarantine* a batch is to skip it in all later attempts. Each attempt that it ends is a *strike* against it, and
+`data.quarantine_after` strikes are needed. blame.py calls `decide_quarantine`, and job/end.py applies the result.
 """
 
 from dataclasses import dataclass
@@ -47,12 +50,14 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         return _lift_step(job, failure.step or 0, "the script also fails if the step is skipped")
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
+
     if failure.step_data is not None:
         if verdict.paths:  # the ranks have run different code, which skipping would only hide
             return None
         return _decide_for_step(job, attempt, failure, spec.data)
     if failure.batch in job.quarantined:
         return None
+
     spent = job.spent
     if spent.poison_frame == frame_of(job, failure) and not _passed_quarantined_step(job, failure):
         reason = (
@@ -60,14 +65,16 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
             "so no batch stays skipped"
         )
         return QuarantineDecision(reason, lift=tuple(job.quarantined))
-    after = spec.data.quarantine_after
+
+    strikes_needed = spec.data.quarantine_after
     strikes = spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
-    if not bad_loss and (after == 0 or strikes < after):
+    if not bad_loss and (strikes_needed == 0 or strikes < strikes_needed):
         return None
-    what = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
+
+    evidence = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
     if bad_loss:
-        what = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
-    return _add_within_limit(job, spec.data, str(failure.batch), what)
+        evidence = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
+    return _add_within_limit(job, spec.data, str(failure.batch), evidence)
 
 
 def _name_cause(failure: Failure) -> str:
@@ -76,11 +83,11 @@ def _name_cause(failure: Failure) -> str:
     return "the cause is a bug, not the data"
 
 
-def _add_within_limit(job: Job, data: Data, entry: str, what: str) -> QuarantineDecision:
+def _add_within_limit(job: Job, data: Data, entry: str, evidence: str) -> QuarantineDecision:
     if len(job.quarantined) >= data.max_quarantined:
-        reason = f"{what}, but {len(job.quarantined)} batches are skipped already (data.max_quarantined)"
+        reason = f"{evidence}, but {len(job.quarantined)} batches are skipped already (data.max_quarantined)"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
-    return QuarantineDecision(f"{what}: it is skipped from now on", (entry,))
+    return QuarantineDecision(f"{evidence}: it is skipped from now on", (entry,))
 
 
 def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: Data) -> QuarantineDecision | None:
@@ -96,8 +103,8 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
         return _lift_step(job, step - 1, cause)
     if not is_repeated:
         return None
-    what = f"step {step} {describe_effect(failure)} in {strikes} attempts"
-    return _add_within_limit(job, data, any_batch_at(step), what)
+    evidence = f"step {step} {describe_effect(failure)} in {strikes} attempts"
+    return _add_within_limit(job, data, any_batch_at(step), evidence)
 
 
 def describe_effect(failure: Failure) -> str:
@@ -115,7 +122,7 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
 
 
 def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
-    """Earlier steps stay in the quarantine, because the training has gone on without them."""
+    """Take one step out of the quarantine. Earlier ones stay, because the training has gone on without them."""
     is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
     will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # see persist.py
     if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
@@ -148,8 +155,8 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
     if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
         return False
     node = job.nodes.get(failure.node)
-    done = node.step if node is not None and node.attempt == attempt.number else attempt.completed
-    return done < failure.step
+    completed_step = node.step if node is not None and node.attempt == attempt.number else attempt.completed
+    return completed_step < failure.step
 
 
 def _may_come_from_batch(job: Job, failure: Failure) -> bool:
@@ -192,6 +199,7 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
     """The previous attempt's device error counts against the batch once this attempt has located it there."""
     if failure.step_range is None or attempt.number - 1 <= job.launched_after:
         return 0
+
     number = job.attempts[-2].incident
     verdict = job.incidents[number - 1].verdict if number is not None else None
     earlier = verdict.failure if verdict is not None else None
@@ -212,7 +220,9 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
     """
     step = job.spent.poison_step
     since = job.spent.poison_attempt
-    return (failure.step or 0) > step or any(a.number > since and a.completed >= step for a in job.attempts)
+    return (failure.step or 0) > step or any(
+        attempt.number > since and attempt.completed >= step for attempt in job.attempts
+    )
 
 
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
@@ -224,6 +234,7 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 
 
 def strike_key(job: Job, failure: Failure) -> str:
+    """Return the key under which this failure's strikes are counted."""
     if failure.step_data is not None:  # an augmentation may change the id, and either of two ranks may raise first
         error = failure.code if _is_of_device(job, failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
@@ -231,11 +242,12 @@ def strike_key(job: Job, failure: Failure) -> str:
 
 
 def _is_of_device(job: Job, failure: Failure) -> bool:
-    """Such a failure shows at a line that varies, as one of several exceptions or as an abort."""
+    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort."""
     return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
 
 
 def frame_of(job: Job, failure: Failure) -> str:
+    """Return what must be equal for two batches to have failed in the same way."""
     if _is_of_device(job, failure):
         return failure.code
     return f"{failure.exception} at {failure.where}"

@@ -112,7 +112,10 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
 
 
 def _bug(reason: str, occurrences: list[Occurrence]) -> Blame:
-    """Name a short batch. A retry that has resumed just before it has seen no other, so any attempt's report counts."""
+    """Blame a bug, and say so if the step had the epoch's short last batch.
+
+    A retry that has resumed just before that batch has seen no other, so any attempt's report counts.
+    """
     sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
     usual_size = next(filter(None, sizes), None)
     if usual_size is None:
@@ -146,7 +149,10 @@ def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
 
 
 def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | None:
-    """Any attempt's evidence counts, because in the others zrun may have ended a rank before it got to the error."""
+    """Judge an error that several ranks had on different data (rule 4), or return None if there was none.
+
+    Any attempt's evidence counts, because in the others zrun may have ended a rank before it got to the error.
+    """
     shared = next(filter(_is_independent_of_data, occurrences), None)
     if shared is None or job.spec is None:
         return None

@@ -101,7 +101,10 @@ def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
 
 
 def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
-    """Without shuffling, a bad sample returns at the same place too. A stream does not show its samples."""
+    """Return whether one bad sample could explain both errors.
+
+    Without shuffling, a bad sample returns at the same place too. A stream does not show its samples.
+    """
     if latest.failure.failed_read is not None and latest.failure.failed_read["is_training"]:
         return True
     if latest.is_on_different_data or latest.usual_size:
@@ -115,7 +118,10 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
 
 
 def _is_at_one_place(series: list[Occurrence]) -> bool:
-    """A random error meets some place twice in the end, so one that has spared an epoch or moved does not count."""
+    """Return whether the error has come at the same place of every epoch since it first came.
+
+    A random error meets some place twice in the end, so one that has spared an epoch or moved does not count.
+    """
     for earlier, later in pairwise(series):
         if later.failure.epoch is None or later.failure.epoch["since"] > earlier.step + 1:
             return False

@@ -1,6 +1,11 @@
 """Turns failures, lost nodes and suspected hangs into incidents, and collects their evidence.
 
-root_cause/verdict.py identifies the cause, and end.py acts on it.
+The first report of a fault is often only a symptom, such as a peer's broken connection. So a fault takes three steps.
+`fail_attempt` opens the incident and moves the job to SETTLING. `update_verdict` asks root_cause/verdict.py for the
+cause again as each report arrives. Once `is_evidence_complete` holds, job/end.py has the ranks killed.
+
+A suspected hang opens its incident earlier, in `handle_suspicion`, while the attempt still runs. Progress closes it as
+a false alarm. A proof, or the end of the PATIENCE or BUSY timer, leads to `fail_attempt`.
 """
 
 from collections.abc import Sequence
@@ -44,7 +49,9 @@ CERTAIN_SETTLE_S: Final = 0.3
 COLLECT_S: Final = 3.0
 """How long to wait for the stacks of a hang, or for a second rank's error in step 1, before the first signal."""
 PATIENCE: Final = "patience"
+"""The timer for a suspect that shows no work; see hang/patience.py."""
 BUSY: Final = "busy"
+"""The longer timer for a suspect that works, waits on purpose or has stalled there before."""
 PEER_LOST: Final = "a rank lost contact with a peer"
 """The headline while a symptom is all that is known. A dead node takes seconds longer to prove."""
 
@@ -55,22 +62,25 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     current = job.current
     if current is None or event.attempt != current.number or not is_member(job, event.node):
         return
-    failures = [f for f in map(_parse_failure, event.failures) if f is not None]
+
+    failures = [failure for failure in map(_parse_failure, event.failures) if failure is not None]
     for failure in failures:
         current.last_step = max(current.last_step or 0, failure.step or 0) or None
         current.completed_by_any = max(current.completed_by_any, failure.completed_step or 0)
     if not current.down:
         current.ends[event.node] = failures
-    real = any(f.kind is not FailureKind.ENDED_BY_US for f in failures)
+
+    has_own_failure = any(failure.kind is not FailureKind.ENDED_BY_US for failure in failures)
     node = job.nodes[event.node]
-    if real and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
+    if has_own_failure and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
         node.settled = False  # its next report says whether more evidence will follow
-    if job.stage in TRAINING and real:
+    if job.stage in TRAINING and has_own_failure:
         fail_attempt(context, failures=failures)
-    elif job.stage in LEAVING and real:
+    elif job.stage in LEAVING and has_own_failure:
         _handle_fault_during_stop(context, failures)
     else:
         _add_evidence(context, event.node, failures)
+
     incident = _current_incident(job)
     if incident is not None and incident.detected_s is None and event.age_s is not None:
         incident.detected_s = max(0.0, event.age_s)
@@ -95,20 +105,21 @@ def check_member(context: EventContext, node: Member) -> None:
     assignment = current.assignment_of(node.name) if current is not None else None
     if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
         return
-    runs_it = node.attempt == current.number and node.doing is not Doing.IDLE
-    ended_itself = not runs_it and node.doing is Doing.IDLE and node.seen >= current.number
-    if node.boot != assignment.boot and runs_it:
+
+    runs_attempt = node.attempt == current.number and node.doing is not Doing.IDLE
+    ended_itself = not runs_attempt and node.doing is Doing.IDLE and node.seen >= current.number
+    if node.boot != assignment.boot and runs_attempt:
         _adopt(current, node)  # the agent restarted but reports that the attempt is still running
     elif job.stage in LEAVING:
-        if runs_it and node.doing is Doing.FAILED:
+        if runs_attempt and node.doing is Doing.FAILED:
             force_stop(context)
     elif job.stage not in TRAINING:
         gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
-        if not runs_it and (node.boot != assignment.boot or gave_up):
+        if not runs_attempt and (node.boot != assignment.boot or gave_up):
             _add_lost_node(context, node)
-    elif runs_it and node.doing is Doing.FAILED:
+    elif runs_attempt and node.doing is Doing.FAILED:
         fail_attempt(context, summary=f"a rank on {node.name} failed")
-    elif not runs_it and node.boot != assignment.boot:
+    elif not runs_attempt and node.boot != assignment.boot:
         fail_attempt(context, lost_node=node.name, summary=f"the agent of {node.name} restarted: its workers are gone")
     elif ended_itself:
         fail_attempt(context, lost_node=node.name, summary=f"the workers on {node.name} are gone: its agent ended them")
@@ -119,6 +130,7 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
     job = context.job
     if not is_member(job, node.name):
         return
+
     if not is_lost(job, node) and not node.excused and is_extended(job, node):
         context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
         return
@@ -128,6 +140,7 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
             "confirm)"
         )
         return
+
     if job.stage in TRAINING:
         fail_attempt(context, lost_node=node.name, summary=f"lost contact with {node.name}")
         return
@@ -153,6 +166,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     job = context.job
     if event.attempt != job.attempt or job.stage not in TRAINING or job.stage is Stage.SUSPENDED:
         return
+
     incident = _current_incident(job)
     if event.cleared:
         if incident is not None and incident.suspicion:
@@ -160,6 +174,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
                 incident.suspected = structs.replace(incident.suspected, cleared=True)
             _close_false_alarm(context, event)
         return
+
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s
@@ -168,10 +183,11 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     incident.suspected = event
     incident.headline = summarize_paths(event.paths) if event.paths else with_source_lines(event)
     context.update_incident(incident)
-    act = context.spec.watchdog.on_hang
+
+    on_hang = context.spec.watchdog.on_hang
     if context.spec.observe:
         context.set_reason(f"suspected: {incident.headline} (zrun only observes, so no action is taken)")
-    elif act == "notify":
+    elif on_hang == "notify":
         context.set_reason(f"suspected: {incident.headline} (watchdog.on_hang: notify, so no action is taken)")
     elif event.kind == "slow":
         context.set_reason(f"suspected: {incident.headline}; slow but not hung, so no action is taken")
@@ -197,6 +213,7 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
     timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
     if event.collective and is_adaptive(job) and timeout_at > context.now:
         ends.append(timeout_at)
+
     wait = min(ends) - incident.opened_at  # not what is left, because the text is read later
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "
@@ -206,7 +223,10 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
 
 
 def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
-    """An explicit patience is paused meanwhile. An automatic one starts over, because work may come in bursts."""
+    """Give a suspect the full patience instead of that for an idle one.
+
+    An explicit patience is paused meanwhile. An automatic one starts over, because work may come in bursts.
+    """
     timers = context.job.timers
     if PATIENCE in timers and not is_adaptive(context.job):
         incident.patience_left_s = max(0.0, timers[PATIENCE] - context.now)
@@ -243,10 +263,18 @@ def _settle_sooner(context: EventContext, incident: Incident) -> None:
     """Shorten the wait for evidence if the cause is already certain."""
     if _awaits_second_rank(context.job, incident):
         return
-    cause = next((f for f in incident.failures if f.traceback and f.exception and weigh(f) is Weight.CAUSE), None)
+    cause = next(
+        (
+            failure
+            for failure in incident.failures
+            if failure.traceback and failure.exception and weigh(failure) is Weight.CAUSE
+        ),
+        None,
+    )
     sooner = context.now + CERTAIN_SETTLE_S
     if cause is None or incident.suspected is not None or context.job.timers.get(SETTLE, 0.0) <= sooner:
         return
+
     context.set_timer_at(SETTLE, sooner)
     context.record(
         "cause-certain",
@@ -263,8 +291,10 @@ def is_evidence_complete(context: EventContext) -> bool:
         return True
     if _awaits_second_rank(job, incident):
         return False
-    real = [f for f in incident.failures if f.kind is not FailureKind.ENDED_BY_US]
-    if incident.suspected is None and real and all(weigh(f) is Weight.ECHO for f in real):
+
+    own_failures = [failure for failure in incident.failures if failure.kind is not FailureKind.ENDED_BY_US]
+    # If every failure so far only follows from another, the cause has yet to be reported.
+    if incident.suspected is None and own_failures and all(weigh(failure) is Weight.ECHO for failure in own_failures):
         return False
     names = job.current.nodes if job.current is not None else ()
     return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(names))
@@ -275,22 +305,26 @@ def update_verdict(context: EventContext) -> None:
     incident = _current_incident(context.job)
     if incident is None or _is_planned_departure(incident):
         return
+
     failures = incident.failures
     if incident.lost_nodes and _lost_coordinator(context.job):
         failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
     if incident.roll is not None and not incident.lost_nodes:
         failures = [*failures, *find_unreported_exits(failures, incident.roll)]
+
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
     if verdict.fault is FaultClass.NODE and len(incident.lost_nodes) > 1 and _lost_coordinator(context.job):
         # Slurm's requeue also ends the agents of healthy nodes, and no coordinator has seen which one failed.
         nodes = ", ".join(incident.lost_nodes)
         verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
+
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
     if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
         verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
     verdict = _explain_patience(incident, verdict)
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
+
     if verdict != incident.verdict:
         incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
         context.update_incident(incident)
@@ -304,6 +338,7 @@ def _headline(job: Job, verdict: Verdict) -> str:
     if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
         lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
+
     symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
     waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
     return PEER_LOST if symptom and waiting and not verdict.paths else verdict.headline
@@ -326,7 +361,7 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
 def _is_planned_departure(incident: Incident) -> bool:
     """Return whether a node's announced departure explains every failure in the incident."""
     announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
-    return announced and not incident.lost_nodes and all(weigh(f) >= Weight.ECHO for f in incident.failures)
+    return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
 
 
 def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) -> Verdict:
@@ -341,17 +376,19 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
         if job.launched_after < incident.attempt < job.attempt
         for node in incident.lost_nodes
     }
-    again = [node for node in lost_nodes if node in earlier]
+
+    lost_again = [node for node in lost_nodes if node in earlier]
     alone = job.current is None or len(job.current.assignments) == 1
     # A pod may be killed for a sudden need of memory, at the same point of each attempt.
     is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
-    if verdict.fault is not FaultClass.NODE or (alone and not is_pod) or not again:
+    if verdict.fault is not FaultClass.NODE or (alone and not is_pod) or not lost_again:
         return verdict
-    because = f"{', '.join(again)} was already lost and rejoined earlier in this launch"
+    because = f"{', '.join(lost_again)} was already lost and rejoined earlier in this launch"
     return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    """Refine a verdict with what the job knows beyond the failures, such as its history and its nodes' health."""
     if job.policy >= Policy.V5:
         verdict = attribute_to_refusal(verdict)
     if job.policy >= Policy.V6 and job.spec is not None:
@@ -376,16 +413,19 @@ def _parse_failure(fields: dict[str, Any]) -> Failure | None:
 
 
 def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_node: str, summary: str) -> Incident:
+    """Open an incident for a certain fault, or turn the suspicion into one. `summary` is the fallback headline."""
     incident = _current_incident(context.job)
     suspicion = incident.suspected if incident is not None else None
     if incident is not None and incident.suspicion:
         incident.stood_s = context.now - incident.opened_at
+
     lost_nodes = [lost_node] if lost_node else []
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     verdict = attribute_to_paths(verdict, failures, suspicion, None)
     has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
     headline = summary if summary and not has_cause else _headline(context.job, verdict)
+
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
     incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict
@@ -404,8 +444,8 @@ def _add_evidence(context: EventContext, node: str, failures: list[Failure]) -> 
     incident = _current_incident(context.job)
     if incident is None or incident.suspicion or incident.decision:
         return  # failures after the decision result from the cleanup
-    others = [f for f in incident.failures if f.node != node]
-    incident.failures = sorted(others + failures, key=lambda f: (f.at, f.rank))
+    others = [failure for failure in incident.failures if failure.node != node]
+    incident.failures = sorted(others + failures, key=lambda failure: (failure.at, failure.rank))
     update_verdict(context)
     _settle_sooner(context, incident)
 
@@ -457,6 +497,6 @@ def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
         return True
     if incident.suspected is not None:
         return node.collected >= incident.number
-    if node.doing is Doing.FAILED and not any(f.node == node.name for f in incident.failures):
+    if node.doing is Doing.FAILED and not any(failure.node == node.name for failure in incident.failures):
         return False
     return node.settled

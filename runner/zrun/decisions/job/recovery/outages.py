@@ -62,6 +62,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
         return verdict
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
         return verdict
+
     if failure.outage in _WHY:
         why = _WHY[Outage(failure.outage)]
     elif _failed_in_set_up(job, failure) and _earlier_attempts(job) and _has_taken_a_step(job):
@@ -80,26 +81,31 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
     """Return how to go on after an outage has ended `attempt`, or None if the ordinary rules apply."""
     if incident.fault is not FaultClass.OUTAGE or job.spec is None:
         return None
+
     limit_s = job.spec.restart.outage_wait_s
     lasted_s = _duration_s(job, incident)
     if lasted_s >= limit_s:
         return None
+
     bounds = job.spec.restart.backoff.get(FaultClass.OUTAGE, DEFAULT_DELAY)
     delay_s = min(max(bounds.min_s, round(lasted_s * _DELAY_SHARE)), bounds.max_s, limit_s - lasted_s)
     awaited = _name_awaited(job, incident)
     if not _has_taken_a_step(job):
         return _wait_briefly(job, attempt, incident, delay_s, awaited)
+
     so_far = f"{format_duration(lasted_s)} of" if lasted_s else "for"
     limit = f"{so_far} at most {show_duration(limit_s)} (restart.outage_wait)"
     return Wait(delay_s, f"waiting for {awaited}, {limit}; next try in {delay_s:.0f} s, which uses no restart")
 
 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
+    """Decide the wait of a job that has never taken a step; see `_UNPROVEN_S`."""
     first = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
     room_s = first.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
     if first is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s
+
     if room_s < min(delay_s, 1.0):
         return Wait(None, f"zrun waits no longer for {awaited}, because the job has never taken a step")
     delay_s = min(delay_s, room_s)
@@ -137,20 +143,20 @@ def is_waiting(job: Job) -> bool:
 
 def _earlier_attempts(job: Job) -> list[AttemptRecord]:
     """Return the attempts before the current one that the same outage has ended, oldest first."""
-    found: list[AttemptRecord] = []
+    attempts: list[AttemptRecord] = []
     for attempt in reversed(job.attempts):
         if attempt.number <= job.launched_after:
             break
         verdict = job.incidents[attempt.incident - 1].verdict if attempt.incident else None
         if attempt is not job.current and verdict is not None and verdict.fault is FaultClass.OUTAGE:
-            found.insert(0, attempt)
+            attempts.insert(0, attempt)
         if attempt.completed > attempt.best_before:
             break
-    return found
+    return attempts
 
 
 def _incidents(job: Job, latest: Incident) -> list[Incident]:
-    return [*(job.incidents[one.incident - 1] for one in _earlier_attempts(job) if one.incident), latest]
+    return [*(job.incidents[attempt.incident - 1] for attempt in _earlier_attempts(job) if attempt.incident), latest]
 
 
 def _duration_s(job: Job, latest: Incident) -> float:
@@ -159,7 +165,9 @@ def _duration_s(job: Job, latest: Incident) -> float:
 
 def _kind_of(job: Job, latest: Incident) -> str | None:
     """Return the newest kind that an error has shown. A disguised failure shows none."""
-    failures = (one.verdict.failure for one in reversed(_incidents(job, latest)) if one.verdict is not None)
+    failures = (
+        incident.verdict.failure for incident in reversed(_incidents(job, latest)) if incident.verdict is not None
+    )
     return next((failure.outage for failure in failures if failure is not None and failure.outage), None)
 
 

@@ -54,25 +54,27 @@ def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) 
     verdict = incident.verdict
     if verdict is None or verdict.failure is None or verdict.failure.kind not in _BEFORE_RANKS:
         return ()
-    have_run = {
+
+    proven_nodes = {
         node
         for before in job.attempts
         if before.number > job.launched_after and before.started_at is not None
         for node in before.nodes
     }
-    new = [node for node in attempt.nodes if node not in have_run]
-    if not have_run or attempt.started_at is not None:
+    new_nodes = [node for node in attempt.nodes if node not in proven_nodes]
+    if not proven_nodes or attempt.started_at is not None:
         return ()
+
     failures = [failure for failure in incident.failures if failure.kind in _BEFORE_RANKS]
-    found = [_implicated_nodes(failure, new) for failure in failures]
-    return tuple(sorted({node for nodes in found for node in nodes})) if all(found) else ()
+    nodes_by_failure = [_implicated_nodes(failure, new_nodes) for failure in failures]
+    return tuple(sorted({node for nodes in nodes_by_failure for node in nodes})) if all(nodes_by_failure) else ()
 
 
-def _implicated_nodes(failure: Failure, new: list[str]) -> list[str]:
+def _implicated_nodes(failure: Failure, new_nodes: list[str]) -> list[str]:
     """Return the failure's node if it is new, or else the new nodes that it could not reach."""
-    if failure.node in new:
+    if failure.node in new_nodes:
         return [failure.node]
-    return [node for node in new if node in failure.unreachable_nodes]
+    return [node for node in new_nodes if node in failure.unreachable_nodes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,25 +127,31 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
 
 def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
+    """Apply the first rule that fits. Those that forbid a restart come before the cause and the budgets."""
     verdict = incident.verdict
     spec = job.spec
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
+
     if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     if incident.fault is FaultClass.EXIT:
         return Decision(restart=False, reason="zrun passes that status on")
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
+
     if incident.fault is FaultClass.REFUSAL:
         return _decide_for_refusal(job, attempt, incident)
     if ended_in_retry_save(job, incident):
         reason = f"zrun's own save of step {job.spent.save_at} was under way; trying without it, which uses no restart"
         return Decision(restart=True, reason=reason, free=True)
+
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
         return Decision(restart=False, reason="watchdog.on_hang is stop")
+
+    # Another attempt would not fix the following failures.
     if verdict.failure is not None and verdict.failure.code == ErrorCode.RESUME_RISK:
         why = "checkpoint.strict is set" if spec.checkpoint.strict else "the resume would be wrong again"
         return Decision(restart=False, reason=f"not retried: {why}")
@@ -157,6 +165,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if job.policy >= Policy.V2 and verdict.failure is not None and short_type(verdict.failure) == "BdbQuit":
         hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)
+
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
@@ -165,11 +174,13 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
+
     if (wait := decide_wait(job, attempt, incident)) is not None:
         if wait.delay_s is None:
             return Decision(restart=False, reason=wait.reason)
         delay_s = 0.0 if leaving else wait.delay_s
         return Decision(restart=True, reason=wait.reason, backoff_s=delay_s, free=True, waits=True)
+
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
     if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
         return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
@@ -183,9 +194,10 @@ def _decide_by_cause(
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
         reason = "not retried: the script has taken no step with any of zrun's values for its resume option"
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
-    refusals = sum(_has_code(one, ErrorCode.OPTION_REFUSED) for one in job.incidents[-_MAX_OPTION_TRIES:])
+    refusals = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refusals < _MAX_OPTION_TRIES:
         return Decision(restart=True, reason="trying the next value for the script's resume option", free=True)
+
     newcomers = find_faulty_new_nodes(job, attempt, incident)
     if newcomers:
         return Decision(restart=True, reason=_describe_exclusion(newcomers), unfit=newcomers)
@@ -193,9 +205,11 @@ def _decide_by_cause(
         return _decide_for_hardware(job, attempt, broken)
     if rule is None and (moved := _decide_to_move(job, attempt, incident, verdict)):
         return moved
+
     crashes = consecutive_crashes(job, incident)
     if rule is None and (special := _special_case(job, attempt, incident, verdict, crashes)):
         return special
+
     decision = _decide_by_budget(
         job, attempt, verdict.fault, f"restart.rules say restart for {rule.what}; " if rule else ""
     )
@@ -212,13 +226,15 @@ def _has_code(incident: Incident, code: ErrorCode) -> bool:
 
 
 def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
-    refusals = [one for one in job.incidents if one.fault is FaultClass.REFUSAL]
-    of_loop = [one for one in refusals if _has_code(one, ErrorCode.LOOP_REFUSED)]
-    for counted, most in ((of_loop, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
-        if sum(one.attempt > attempt.number - most for one in counted) >= most:
+    """Restart for free after zrun has refused a resume or a set-up, unless that keeps happening."""
+    refusals = [other for other in job.incidents if other.fault is FaultClass.REFUSAL]
+    loop_refusals = [refusal for refusal in refusals if _has_code(refusal, ErrorCode.LOOP_REFUSED)]
+    for counted, most in ((loop_refusals, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
+        if sum(refusal.attempt > attempt.number - most for refusal in counted) >= most:
             hint = "check that the ranks can write to the run directory"
-            hint += ", or resume without --capture-loop" if of_loop else ""
+            hint += ", or resume without --capture-loop" if loop_refusals else ""
             return Decision(restart=False, reason=f"not retried: {most} attempts in a row were refused", hint=hint)
+
     plan = "leaving the resume to the script; " if _has_code(incident, ErrorCode.LOOP_REFUSED) else ""
     return Decision(restart=True, reason=f"{plan}this uses no restart", free=True)
 
@@ -233,6 +249,7 @@ def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ..
     replaceable = can_continue_without(job, broken)
     if replaceable and all(job.nodes[node].hardware_problem for node in broken):
         return Decision(restart=True, reason=f"continuing without {names}", exclude=broken)
+
     decision = _decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
     if not decision.restart:
         return replace(decision, hint=f"repair or replace {names} (see `zrun doctor`), then run `zrun resume`")
@@ -289,6 +306,7 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
     if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
         spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
     spent.move = decision.move or spent.move
+
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
         advanced = made_progress(attempt) or bool(decision.quarantine)
         spent.without_progress = 0 if advanced else spent.without_progress + 1
@@ -307,12 +325,12 @@ def budget_limit(job: Job, fault: FaultClass) -> int | None:
 
 def remaining_budgets(job: Job) -> dict[str, int]:
     """Return the remainder of each limited budget, for display."""
-    answer: dict[str, int] = {}
+    budgets: dict[str, int] = {}
     for fault in FaultClass:
         limit = budget_limit(job, fault)
         if limit is not None and fault not in {FaultClass.SETUP, FaultClass.OUTAGE, *UNCHARGED}:
-            answer[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
-    return answer
+            budgets[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
+    return budgets
 
 
 def _describe_exclusion(newcomers: Sequence[str]) -> str:
@@ -346,11 +364,13 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
     if poison.lift or not poison.entries:
         recurs = bool(poison.lift)
         return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
+
     rules = job.spec.restart.rules if job.spec is not None else ()
     rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
     if rule is not None and rule.do == "fail":
         cause = ", ".join(map(label_of, poison.entries))
         return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
+
     spent = job.spent.by_class.get(FaultClass.POISON, 0)
     limit = budget_limit(job, FaultClass.POISON)
     if limit is not None and spent >= limit:
@@ -361,21 +381,25 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
 
 
 def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
+    """Restart if both the fault's budget and `max_restarts` allow it. `prefix` opens the reason."""
     if fault is FaultClass.OUTAGE:  # the wait for it is over
         fault = FaultClass.CRASH
     spec = job.spec
     limit = budget_limit(job, fault)
     restart = spec.restart if spec is not None else Restart()
     used = job.spent.by_class.get(fault, 0)
+
     # Ranks that disagree use the budget of their symptom, but none of them has crashed.
     verdict = job.open_incident.verdict if job.open_incident is not None else None
     kind = "" if verdict is not None and verdict.paths else f"{fault} "
+
     if limit is None:
         return Decision(True, f"{prefix}{kind}restarts are unlimited", _backoff(job, attempt, restart, fault), fault)
     if used >= limit:
         return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
     if job.spent.restarts >= restart.max_restarts:
         return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
+
     wait = _backoff(job, attempt, restart, fault)
     most = min(limit, used + restart.max_restarts - job.spent.restarts)
     reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")

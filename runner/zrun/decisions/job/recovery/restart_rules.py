@@ -19,13 +19,14 @@ class Match:
 
 def first_match(rules: Sequence[Rule], verdict: Verdict) -> Match | None:
     for rule in rules:
-        what = _matches(rule, verdict)
-        if what:
-            return Match(rule.do, what)
+        description = _matches(rule, verdict)
+        if description:
+            return Match(rule.do, description)
     return None
 
 
 def _matches(rule: Rule, verdict: Verdict) -> str:
+    """Describe the rule's condition if the verdict meets it, or else return ""."""
     failure = verdict.failure
     if rule.fault is not None:
         return f"class {rule.fault}" if rule.fault == verdict.fault else ""

@@ -35,7 +35,10 @@ _NOT_IN_SCRIPT_SAVE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """`step` steps would count as done. At the start, `path` names a save of the script that zrun cannot count on."""
+    """Where a restart would continue, with `step` steps counted as done.
+
+    If it would start over, `obstacle` says why, and `path` may name a save of the script that zrun cannot count on.
+    """
 
     source: ResumeKind
     step: int = 0
@@ -53,7 +56,7 @@ class ResumePoint:
 
 
 def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint | None:
-    """Return None if no attempt has trained or saved yet.
+    """Return where a restart would continue, or None if no attempt has trained or saved yet.
 
     Args:
         job: The job's state.
@@ -61,14 +64,17 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
             is that for a job whose memory is gone.
 
     """
-    if job.spec is None or not (job.checkpoints or job.script_save or any(one.has_trained for one in job.attempts)):
+    if job.spec is None or not (
+        job.checkpoints or job.script_save or any(attempt.has_trained for attempt in job.attempts)
+    ):
         return None
+
     state = find_state(job, snapshot_step)
-    own = _find_script_checkpoint(job)
-    if own is not None and state is not None and job.script_save is not None:
+    script_point = _find_script_checkpoint(job)
+    if script_point is not None and state is not None and job.script_save is not None:
         lead = job.script_save.save.lead
-        return own if lead is not None and own.step > state.step + lead else state
-    return state or own or _find_starting_point(job) or _explain_start(job, job.spec)
+        return script_point if lead is not None and script_point.step > state.step + lead else state
+    return state or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
 
 
 def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
@@ -78,23 +84,26 @@ def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
         return None
     missing = _name_missing(job, _NOT_IN_STATE)
     if job.rollback_step is not None:  # until the job has committed a checkpoint, each attempt goes back again
-        path = next((one.path for one in job.checkpoints if one.step == job.rollback_step), "")
+        path = next((checkpoint.path for checkpoint in job.checkpoints if checkpoint.step == job.rollback_step), "")
         return ResumePoint(ResumeKind.ZRUN, job.rollback_step, "disk", path, missing=missing)
 
-    found = []
+    points = []
     saved = job.newest_checkpoint
-    if saved is not None and not any(one.state_refused for one in job.attempts if one.number > saved.attempt):
-        found.append(ResumePoint(ResumeKind.ZRUN, saved.step, "disk", saved.path, missing=missing))
+    if saved is not None and not any(
+        attempt.state_refused for attempt in job.attempts if attempt.number > saved.attempt
+    ):
+        points.append(ResumePoint(ResumeKind.ZRUN, saved.step, "disk", saved.path, missing=missing))
     if snapshot_step is not None:
         # The snapshot that an attempt has resumed from stays until the attempt has taken its own.
         restored = current.resumed_step if current.resumed_tier in {"memory", "peer"} else 0
-        found.append(ResumePoint(ResumeKind.ZRUN, snapshot_step or restored or 0, "memory", missing=missing))
-    return max((one for one in found if one.step), key=lambda one: one.step, default=None)
+        points.append(ResumePoint(ResumeKind.ZRUN, snapshot_step or restored or 0, "memory", missing=missing))
+    return max((point for point in points if point.step), key=lambda point: point.step, default=None)
 
 
 def _find_script_checkpoint(job: Job) -> ResumePoint | None:
     if job.script_save is None or use_of_script_save(job, job.script_save) is not Use.LOADED:
         return None
+
     save = job.script_save.save
     missing = dict.fromkeys(filter(None, (save.lacks, *_name_missing(job, _NOT_IN_SCRIPT_SAVE))))
     is_tried = any(has_loaded_since(attempt, job.script_save) for attempt in job.attempts)
@@ -106,9 +115,10 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
 
 def _find_starting_point(job: Job) -> ResumePoint | None:
     """Return the checkpoint from which the job's first attempt began. A restart is given the same one."""
-    trained = [one for one in job.attempts if one.first_step]
-    if not trained or not all(one.resumed_step for one in trained):
+    trained = [attempt for attempt in job.attempts if attempt.first_step]
+    if not trained or not all(attempt.resumed_step for attempt in trained):
         return None
+
     first = trained[0]
     if first is not job.attempts[0] or first.resumed_tier != "disk" or first.resumed_step is None:
         return None
@@ -119,10 +129,13 @@ def _find_starting_point(job: Job) -> ResumePoint | None:
 
 def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     """Return the answer for a job that has nothing to resume from, with the reason and the remedy."""
-    protection = next((one.protection for one in reversed(job.attempts) if one.protection), None) or Protection()
+    protection = (
+        next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None) or Protection()
+    )
     save = job.script_save.save if job.script_save is not None else None
     use = use_of_script_save(job, job.script_save) if job.script_save is not None else None
     is_plain = protection.loop == "plain"
+
     advice = ""
     is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
     if is_saving and not (job.over and save is not None):
@@ -146,6 +159,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     else:
         obstacle = Obstacle.NO_CHECKPOINT
         advice = _INTEGRATE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
+
     path = save.path if save else ""
     return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
 
@@ -173,7 +187,7 @@ def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
     if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
         return False
     began_at_one = attempt.resumed_step == 0 or has_loaded is False
-    return began_at_one and any(one.has_trained for one in job.attempts if one.number < attempt.number)
+    return began_at_one and any(other.has_trained for other in job.attempts if other.number < attempt.number)
 
 
 def own_checkpoint_step(job: Job) -> int | None:

@@ -19,13 +19,14 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
     """Return the step at which the attempts after this incident save, if any."""
     if ended_in_retry_save(job, incident):
         return None
+
     cause = incident.verdict.failure if incident.verdict is not None else None
     if cause is None or not cause.boundary or incident.fault is FaultClass.REFUSAL:
         return job.spent.save_at
     if job.policy < Policy.V6:
         return cause.boundary
     # A rank that is stuck in an earlier step would never join the save.
-    return min([cause.boundary, *(_last_finished(one) for one in incident.failures if one.step)]) or None
+    return min([cause.boundary, *(_last_finished(failure) for failure in incident.failures if failure.step)]) or None
 
 
 def _last_finished(failure: Failure) -> int:
@@ -39,6 +40,9 @@ def ended_in_retry_save(job: Job, incident: Incident) -> bool:
         return False
     if verdict.fault not in _OF_RANKS or verdict.same_as == job.spent.same_as:
         return False
+
     # In a hang, the rank that is blamed may be one that has not reached the save.
     suspects = incident.failures if verdict.fault is FaultClass.HANG else filter(None, [verdict.failure])
-    return any(one.phase == Phase.SAVE.label and one.completed_step == job.spent.save_at for one in suspects)
+    return any(
+        failure.phase == Phase.SAVE.label and failure.completed_step == job.spent.save_at for failure in suspects
+    )

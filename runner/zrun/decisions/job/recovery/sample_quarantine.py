@@ -34,18 +34,20 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
         labels = format_list([sample.label for sample in lifted], _MAX_NAMED)
         reason = f"the cause is not single samples: reading failed again with a substitute for {labels}"
         return QuarantineDecision(f"{reason}; the replacement is undone", lift=tuple(map(str, lifted)))
+
     data = job.spec.data
     guilty = [suspect for suspect in _find_suspects(job, incident) if suspect.strikes >= data.quarantine_after]
     if not guilty:
         return None
+
     strikes = min(suspect.strikes for suspect in guilty)
     labels = format_list([suspect.sample.label for suspect in guilty], _MAX_NAMED)
-    what = f"{labels} raised in {strikes} attempts"
+    cause = f"{labels} raised in {strikes} attempts"
     if len(job.quarantined) + len(guilty) > data.max_quarantined:
-        reason = f"{what}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
+        reason = f"{cause}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
     entries = tuple(str(suspect.sample) for suspect in guilty)
-    return QuarantineDecision(f"{what}: restarting with a substitute", entries)
+    return QuarantineDecision(f"{cause}: restarting with a substitute", entries)
 
 
 def awaits_next_strike(job: Job, incident: Incident) -> bool:
@@ -77,15 +79,18 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
     """
     if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return []
+
     known = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
     raised = {(read["source"], read["index"]) for read in _failed_reads(incident)} - known
     if not raised:
         return []
+
     history: dict[tuple[str, int], list[tuple[int, FailedRead]]] = {key: [] for key in sorted(raised)}
     for earlier in job.incidents:
         for read in _failed_reads(earlier) if earlier.attempt > job.launched_after else ():
             if (key := (read["source"], read["index"])) in history:
                 history[key].append((earlier.attempt, read))
+
     suspects = []
     for (source, index), reads in history.items():
         if any(read["is_training"] for _, read in reads):
@@ -101,8 +106,9 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     reads = _failed_reads(incident)
     if cause is None or not reads or not spent.poison_attempt or job.best_step >= spent.poison_step:
         return []
+
     nothing_is_readable = spent.poison_frame == frame_of(job, cause) and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []
-    before = next((one.quarantined for one in job.attempts if one.number == spent.poison_attempt), ())
+    before = next((attempt.quarantined for attempt in job.attempts if attempt.number == spent.poison_attempt), ())
     return samples_among(entry for entry in job.quarantined if entry not in before)

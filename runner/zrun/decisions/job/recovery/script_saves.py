@@ -33,7 +33,7 @@ class Use(StrEnum):
 
 
 def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
-    """What the newest attempt has done counts for more than what was expected at the save."""
+    """Return what a restart would do with this save. What the newest attempt did outweighs what was expected."""
     for attempt in reversed(job.attempts):
         if attempt.number < save.attempt:
             break
@@ -61,6 +61,7 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
         job.best_saved_step = event.save.step
         if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
             job.current.has_newer_save = True
+
     if job.pending_stop is not None:
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 
@@ -71,6 +72,7 @@ def hold_s(context: EventContext, within_s: float) -> float:
     last = context.job.script_save
     if last is None or last.attempt != job.attempt or not last.save.next_s:
         return 0.0
+
     wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
     trains = job.stage in TRAINING or (job.pending_stop is not None and job.pending_stop.hold_s > 0)
     return wait_s if trains and 0 < wait_s <= within_s / 2 else 0.0
@@ -78,8 +80,8 @@ def hold_s(context: EventContext, within_s: float) -> float:
 
 def script_checkpoint(job: Job) -> SavedStatus | None:
     """Describe the script's newest save. It has the key `use` unless a restart is known to load it."""
-    if (own := job.script_save) is None:
+    if (latest := job.script_save) is None:
         return None
-    view: SavedStatus = {"step": own.save.step, "tier": "script", "path": own.save.path}
-    use = use_of_script_save(job, own)
+    view: SavedStatus = {"step": latest.save.step, "tier": "script", "path": latest.save.path}
+    use = use_of_script_save(job, latest)
     return view if use is Use.LOADED else {**view, "use": use.value}

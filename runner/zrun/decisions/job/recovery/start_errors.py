@@ -1,4 +1,8 @@
-"""Recognizes a job that cannot get as far as its first step, however often it is started."""
+"""Recognizes a job that cannot get as far as its first step, however often it is started.
+
+A missing import or a wrong argument fails in every attempt, so a retry only delays the report. blame.py asks here, and
+counts such a failure as a bug.
+"""
 
 from typing import Final
 
@@ -40,7 +44,7 @@ def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, v
 
 
 def _never_began(job: Job, attempt: AttemptRecord) -> bool:
-    return job.best_step == 0 and attempt.completed == 0 and all(a.started_at is None for a in job.attempts)
+    return job.best_step == 0 and attempt.completed == 0 and all(other.started_at is None for other in job.attempts)
 
 
 def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
@@ -48,7 +52,7 @@ def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) ->
 
     Other errors do not qualify, because a script without steps may have been working for hours.
     """
-    earlier_ran = any(one.started_at is not None for one in job.attempts if one is not attempt)
+    earlier_ran = any(other.started_at is not None for other in job.attempts if other is not attempt)
     if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
         return False
     bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
@@ -68,11 +72,16 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
         return False
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
+
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
-    alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
-    same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
-    return world is not None and len(same) >= max(world, attempt.world or 0)  # a script may add ranks
+    world = (
+        sum(assignment.nproc or nproc for assignment in attempt.assignments)
+        if isinstance(nproc, int)
+        else attempt.world
+    )
+    alike = [other for other in incident.failures if weigh(other) is weigh(failure)]  # excludes secondary failures
+    ranks = {other.rank for other in alike if _end_of(other) == _end_of(failure)}
+    return world is not None and len(ranks) >= max(world, attempt.world or 0)  # a script may add ranks
 
 
 def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:
