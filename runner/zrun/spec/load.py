@@ -195,7 +195,8 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     if isinstance(restart_node, MappingNode) and restart_node.get("policy") is None:
         values = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
         asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in values)
-        restart = replace(restart, policy="on-failure") if asks_for_restarts else restart
+        if asks_for_restarts:
+            restart = replace(restart, policy="on-failure")
 
     normal = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
     return apply_observe(replace(spec, workdir=normal, python=python, checkpoint=checkpoint, restart=restart))

@@ -42,7 +42,8 @@ def _show_count(value: int) -> str:
 def rate(text: str) -> float:
     """Parse a bandwidth into bytes per second: `450GB/s` is 4.5e11, and `400Gb/s` (bits) is 5e10."""
     if bits := re.fullmatch(_AMOUNT + r"([kMGT])(?:b|bit)/s|" + _AMOUNT + r"([kMGT])bps", text):
-        amount, scale = (bits[1], bits[2]) if bits[1] else (bits[3], bits[4])
+        amount = bits[1] or bits[3]
+        scale = bits[2] or bits[4]
         return _positive(text, float(amount) * _SCALES[scale] / 8)
 
     size, slash, per = text.partition("/")
@@ -69,11 +70,11 @@ def _show_flops(value: float) -> str:
 
 
 def _fraction(text: str) -> float:
-    match = re.fullmatch(_AMOUNT + "(%?)", text)
-    value = float(match[1]) / (100 if match[2] else 1) if match else -1.0
-    if not 0 <= value <= 1:
-        raise Wrong(f"{quoted(text)} is not a fraction between 0 and 1", "40% or 0.4")
-    return value
+    if match := re.fullmatch(_AMOUNT + "(%?)", text):
+        value = float(match[1]) / (100 if match[2] else 1)
+        if 0 <= value <= 1:
+            return value
+    raise Wrong(f"{quoted(text)} is not a fraction between 0 and 1", "40% or 0.4")
 
 
 def _part(text: str) -> float:

@@ -38,7 +38,7 @@ def expand_variables(
             if (
                 isinstance(value, Scalar)
                 and _text(expanded) != value.text
-                and _uses_shell(value.text, job_variables.keys() - {key.text} | given.keys())
+                and _uses_shell(value.text, (job_variables.keys() - {key.text}) | given.keys())
             ):
                 if value.quoted:
                     notify(f"env.{key.text} is quoted, so it is passed as written; remove the quotes to expand it")
@@ -61,9 +61,8 @@ def list_secrets(root: MappingNode) -> list[str]:
 
 def _uses_shell(text: str, job_names: set[str]) -> bool:
     """Return whether `text` refers to the caller's environment. Existing job files rely on quotes to prevent that."""
-    return text.startswith("~") or any(
-        (reference["plain"] or reference["braced"]) not in job_names for reference in REFERENCE.finditer(text)
-    )
+    names = (reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
+    return text.startswith("~") or any(name not in job_names for name in names)
 
 
 def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, problems: Problems) -> Node:
@@ -112,19 +111,19 @@ def translate_run(
         translate(translation)
 
         written = run.span.source.text[run.span.start : run.span.end].split()
-        for word in [
-            word for word in translation.run if "*" in word and word in written and not written[0].startswith("[")
-        ]:
-            notify(
-                f"{quoted(word)} reaches the script as it is, because no shell expands it; quote it if you mean that"
-            )
+        for word in translation.run:
+            is_unquoted_glob = "*" in word and word in written and not written[0].startswith("[")
+            if is_unquoted_glob:
+                notify(
+                    f"{quoted(word)} reaches the script as it is, because no shell expands it; "
+                    "quote it if you mean that"
+                )
         for notice in translation.notices:
             notify(notice)
 
         root = _merge_place(root, translation, workdir, run.span)
-        return apply_translation(
-            _replace_value(root, run, _to_node(translation.run, run.span), "run"), translation, run.span
-        )
+        new_root = _replace_value(root, run, _to_node(translation.run, run.span), "run")
+        return apply_translation(new_root, translation, run.span)
     except Wrong as wrong:
         problems.add(run.span, f"run: {wrong.message}", expected=EXAMPLE, suggestion=wrong.suggestion)
         return _replace_value(root, run, Scalar(run.span, "invalid"), "run")
@@ -140,11 +139,9 @@ def _merge_place(root: MappingNode, translation: Translation, workdir: Path, spa
     new_workdir = translation.settings.pop("workdir", None)
     wrapper = translation.settings.pop("setup", None)
     setup_node = root.get("setup")
-    own_setup = (
-        Commands().read(setup_node, "setup", Problems())
-        if setup_node and (_text(setup_node) or _list(setup_node))
-        else None
-    )
+    own_setup = None
+    if setup_node and (_text(setup_node) or _list(setup_node)):
+        own_setup = Commands().read(setup_node, "setup", Problems())
     if own_setup is BAD:
         return root  # reported with the other fields
 
@@ -157,7 +154,8 @@ def _merge_place(root: MappingNode, translation: Translation, workdir: Path, spa
         if "/" in (python := _text(root.get("python"))):
             values["python"] = str(workdir / python)
     if wrapper is not None:
-        commands += [f"cd {shlex.quote(str(translation.workdir))}"] if own_setup else []
+        if own_setup:
+            commands.append(f"cd {shlex.quote(str(translation.workdir))}")
         commands.append(str(wrapper.value))
 
     if commands and (new_workdir or wrapper):

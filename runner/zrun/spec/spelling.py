@@ -24,8 +24,10 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
             inner = _normalize_value(MappingNode(key.span, [(replace(key, text=rest), value)]), field.kind)
             assert isinstance(inner, MappingNode)
             dotted.append((replace(key, text=field.name), inner))
-        elif not (isinstance(value, Scalar) and value.empty and value.text and block.default(field) is None):
-            pairs.append((replace(key, text=field.name), _normalize_value(value, field.kind)))  # null means unset
+        elif isinstance(value, Scalar) and value.empty and value.text and block.default(field) is None:
+            continue  # an explicit null leaves an optional field unset
+        else:
+            pairs.append((replace(key, text=field.name), _normalize_value(value, field.kind)))
 
     for key, inner in dotted:
         pairs = _merge(pairs, key, inner)

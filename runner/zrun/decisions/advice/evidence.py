@@ -179,8 +179,12 @@ def find_library_call(incident: Incident) -> str | None:
     if failure is not None and (call := find_call(failure)):
         return call
 
-    is_first_suspect = stall is not None and stall.ranks and (failure is None or failure.rank == stall.ranks[0])
-    return stall.calls.get(stall.ranks[0]) if stall is not None and is_first_suspect and stall.where else None
+    if stall is None or not stall.ranks or not stall.where:
+        return None
+    first_suspect = stall.ranks[0]
+    if failure is not None and failure.rank != first_suspect:
+        return None
+    return stall.calls.get(first_suspect)
 
 
 def has_timed_out(failure: Failure) -> bool:
@@ -244,10 +248,10 @@ def _find_timeout(incident: Incident) -> Failure | None:
     stall = incident.suspected
     if stall is None or not stall.timed_out:
         return None
-    return next(
-        (failure for failure in incident.failures if 0 < failure.measurements.get("timeout_s", 0) <= stall.timeout_s),
-        None,
-    )
+    for failure in incident.failures:
+        if 0 < failure.measurements.get("timeout_s", 0) <= stall.timeout_s:
+            return failure
+    return None
 
 
 def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -> None:

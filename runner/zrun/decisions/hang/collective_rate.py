@@ -43,7 +43,9 @@ class CollectiveRate:
         if row.coll_seq > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
                 self._longest_s = max(self._longest_s, now - self._beat_at)
-            self._sequence, self._beats, self._beat_at = row.coll_seq, self._beats + 1, now
+            self._sequence = row.coll_seq
+            self._beats += 1
+            self._beat_at = now
 
     def idle_s(self, now: float) -> float:
         return now - self._worked_at

@@ -267,14 +267,11 @@ class HangDetector:
         if self._watchdog.enabled:
             suspicion = self._check_stopped(live_ranks, now) or self._check_early_exit(rows, live_ranks, nodes, now)
             suspicion = suspicion or self._check_communicator(live_ranks, errors or {})
-            if any(RowFlag.UNSEEN in row.flags for row in running):
-                pass  # the others may be waiting legitimately for an unmonitored rank
-            elif suspicion is None and not (
-                len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks)
-            ):
-                suspicion = self._check_timeout(live_ranks) or self._check_stalled(
-                    live_ranks, now
-                )  # unless an early exit explains the wait
+            # The others may be waiting legitimately for an unmonitored rank.
+            has_unmonitored_rank = any(RowFlag.UNSEEN in row.flags for row in running)
+            exit_explains_wait = len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks)
+            if suspicion is None and not has_unmonitored_rank and not exit_explains_wait:
+                suspicion = self._check_timeout(live_ranks) or self._check_stalled(live_ranks, now)
             events += self._report(suspicion, {observed.rank: observed for observed in live_ranks}, now)
         return events
 
@@ -321,7 +318,8 @@ class HangDetector:
             if (row.phase, own) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
                 # The rank's last report may be one heartbeat old.
                 self.limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
-            history.step, history.phase = row.step, row.phase
+            history.step = row.step
+            history.phase = row.phase
             history.phase_age_s = row.phase_age_s
             history.own_phase = own
 
@@ -343,18 +341,15 @@ class HangDetector:
 
         warm = row.step < history.first + WARM_UP
         limit = self.limits.of(row.phase, warm, own_phase)
-        return ObservedRank(row, node, history.quiet_s, limit, own_phase, standings, self.stages.get(row.rank, ()))
+        stages = self.stages.get(row.rank, ())
+        return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
 
     def _without_steps(self, observed: ObservedRank, now: float) -> ObservedRank:
         """Apply the collective-rate timeout to a rank whose apparent setup is a loop without an optimizer."""
         history = self._ranks[observed.rank]
         limit = history.rate.limit()
-        if (
-            limit is None
-            or observed.over
-            or self._setup_is_explicit
-            or observed.row.phase not in {Phase.BOOT, Phase.SETUP}
-        ):
+        is_in_setup = observed.row.phase in {Phase.BOOT, Phase.SETUP}
+        if limit is None or observed.over or self._setup_is_explicit or not is_in_setup:
             return observed
         history.quiet_s = min(history.quiet_s, history.rate.idle_s(now))
         return replace(observed, quiet_s=history.quiet_s, limit=limit)
@@ -365,9 +360,8 @@ class HangDetector:
         This applies to a rank outside any collective once its Session has closed or other ranks have finished. Neither
         the step timeout nor the exit timeout suits such work.
         """
-        if observed.awaits_peers or not (
-            observed.row.phase is Phase.EXIT or (others_ended and observed.row.phase is Phase.STEP)
-        ):
+        is_past_training = observed.row.phase is Phase.EXIT or (others_ended and observed.row.phase is Phase.STEP)
+        if observed.awaits_peers or not is_past_training:
             return observed
         limits = (observed.limit, self.limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
         return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))
@@ -398,18 +392,7 @@ class HangDetector:
             return None
 
         running_nodes = {observed.node for observed in live_ranks if observed.row.state != "T"}
-        stopped = [
-            observed
-            for observed in live_ranks
-            if observed.row.state == "T"
-            and (
-                (
-                    observed.row.stopped_s >= STOPPED_S
-                    and (RowFlag.NODE_OTHERS_RUN in observed.row.flags or observed.node in running_nodes)
-                )
-                or (observed.row.stopped_s >= NODE_STOPPED_S and running_nodes)
-            )
-        ]
+        stopped = [observed for observed in live_ranks if _is_stopped_while_others_run(observed, running_nodes)]
         if not stopped:
             return None
 
@@ -424,12 +407,10 @@ class HangDetector:
         place = collective_of(diagnosis) if waiting else None
         arrived = waiting + _in_same_collective(stopped, waiting)
         others = f"; {len(arrived)} of {len(live_ranks)} ranks in {place}" if place else ""
-        who = (
-            f"node {', '.join(sorted(frozen))} is frozen: all its ranks ({format_ranks(observed.rank for observed in stopped)})"
-            if are_whole_nodes
-            else ""
-        )
-        text = f"{who or format_ranks(observed.rank for observed in stopped)} stopped by a signal{format_details(stopped)}{others}"
+        who = format_ranks(observed.rank for observed in stopped)
+        if are_whole_nodes:
+            who = f"node {', '.join(sorted(frozen))} is frozen: all its ranks ({who})"
+        text = f"{who} stopped by a signal{format_details(stopped)}{others}"
         longest = max(observed.row.stopped_s for observed in stopped)
         because = [
             f"in state T for {longest:.1f} s while other ranks run",
@@ -460,7 +441,8 @@ class HangDetector:
         who = format_ranks(observed.rank for observed in exited_ranks)
         waiting = f"{len(live_ranks)} of {len(rows)} ranks in {place}"
         text = f"{who} ended with code 0 before the others{format_details(exited_ranks)}; {waiting}"
-        waits = f"{format_ranks_with((observed.rank for observed in live_ranks), 'has', 'have')} been in {place} for more than {window:.0f} s"
+        waiters = format_ranks_with((observed.rank for observed in live_ranks), "has", "have")
+        waits = f"{waiters} been in {place} for more than {window:.0f} s"
         because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
         return self._build_suspicion(diagnosis, text, because)
 
@@ -514,9 +496,8 @@ class HangDetector:
 
         diagnosis = _diagnose(live_ranks, self.meetings)
         culprits = diagnosis.culprits
-        provable = diagnosis.certain and all(
-            observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits
-        )
+        are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits)
+        provable = diagnosis.certain and are_idle
         limits = [observed.limit for observed in culprits]
         if provable and diagnosis.kind == "mismatched":
             limits.append(_MISMATCH_LIMIT)
@@ -549,12 +530,11 @@ class HangDetector:
 
         work = self._signs_of_work(diagnosis, now)
         if computing:
-            work.append(
-                f"the CPU is busy, and no rank is waiting for {format_ranks(observed.rank for observed in culprits)}"
-            )
-        waits = (
-            [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, live_ranks)
-        )
+            suspects = format_ranks(observed.rank for observed in culprits)
+            work.append(f"the CPU is busy, and no rank is waiting for {suspects}")
+        waits: list[str] = []
+        if not provable and self._watchdog.patience_s is None:
+            waits = self._signs_of_waiting(diagnosis, live_ranks)
 
         text = summarize_stall(diagnosis, len(live_ranks))
         because += signs
@@ -570,11 +550,11 @@ class HangDetector:
         A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake.
         """
         free = [observed.rank for observed in diagnosis.culprits if not observed.blocked]
-        signs = [
-            f"{format_ranks(ranks)} {text}"
-            for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input"))
-            if (ranks := [rank for rank in free if self.waiting.get(rank) is how])
-        ]
+        signs = []
+        for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input")):
+            if ranks := [rank for rank in free if self.waiting.get(rank) is how]:
+                signs.append(f"{format_ranks(ranks)} {text}")
+
         if all(self.waiting.get(observed.rank) is Wait.POLLS and not observed.blocked for observed in live_ranks):
             signs.append("all ranks are polling, and none waits in a collective")
         return signs
@@ -583,9 +563,8 @@ class HangDetector:
         """Describe the signs that the suspects work. With an explicit patience, only file I/O and the stack count."""
         signs = []
         suspects = [observed for observed in diagnosis.culprits if not observed.device_stalled]
-        if reading := [
-            observed.rank for observed in suspects if now - self._ranks[observed.rank].files_moved_at < _BUSY_S
-        ]:
+        reading = [observed.rank for observed in suspects if now - self._ranks[observed.rank].files_moved_at < _BUSY_S]
+        if reading:
             signs.append(f"{format_ranks_with(reading, 'is', 'are')} reading or writing files")
         if working := [observed.rank for observed in suspects if RowFlag.AT_WORK in observed.row.flags]:
             who = format_ranks_with(working, "is", "are")
@@ -610,12 +589,14 @@ class HangDetector:
         late = format_ranks_with(
             (observed.rank for observed in culprits), "is making progress but has", "are making progress but have"
         )
+        waiters = format_ranks(observed.rank for observed in diagnosis.waiting)
         text = (
-            f"{format_ranks(observed.rank for observed in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
+            f"{waiters} of {total} ranks have waited {waited:.1f} s in "
             f"{collective_of(diagnosis) or _MEETING}; {late} not arrived{format_details(culprits)}"
         )
+        quiet_s = min(observed.quiet_s for observed in culprits)
         because = [
-            f"{format_ranks(observed.rank for observed in culprits)} showed progress {min(observed.quiet_s for observed in culprits):.1f} s ago",
+            f"{format_ranks(observed.rank for observed in culprits)} showed progress {quiet_s:.1f} s ago",
             "a slow rank is not treated as hung; only the collective timeout applies",
         ]
         return self._build_suspicion(Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
@@ -709,6 +690,15 @@ class HangDetector:
             cleared=True,
             blind_s=pause,
         )
+
+
+def _is_stopped_while_others_run(observed: ObservedRank, running_nodes: set[str]) -> bool:
+    row = observed.row
+    if row.state != "T":
+        return False
+    if RowFlag.NODE_OTHERS_RUN in row.flags or observed.node in running_nodes:
+        return row.stopped_s >= STOPPED_S
+    return bool(running_nodes) and row.stopped_s >= NODE_STOPPED_S
 
 
 def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[ObservedRank]) -> list[ObservedRank]:

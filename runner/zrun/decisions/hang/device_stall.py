@@ -24,14 +24,15 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
     if not stalled:
         return standings
 
-    known = {
-        rank: [position for position in positions if _is_known(position, rows[rank])]
-        for rank, positions in standings.items()
-        if rank in rows
-    }
-    least: dict[int, int] = {}
-    for standing in (standing for positions in known.values() for standing in positions):
-        least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
+    known: dict[int, list[GroupPosition]] = {}
+    for rank, positions in standings.items():
+        if rank in rows:
+            known[rank] = [position for position in positions if _is_known(position, rows[rank])]
+
+    least: dict[int, int] = {}  # by group, the newest collective that all members have reached
+    for positions in known.values():
+        for standing in positions:
+            least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
 
     for rank in stalled & known.keys():
         ahead = [
@@ -64,9 +65,9 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
 
     The ranks' positions must come from `resolve_waits`.
     """
-    if not any(observed.device_stalled for observed in live_ranks) or not all(
-        observed.standings and observed.recorded for observed in live_ranks
-    ):
+    if not any(observed.device_stalled for observed in live_ranks):
+        return None
+    if not all(observed.standings and observed.recorded for observed in live_ranks):
         return None
     if mismatch := _find_mismatch(live_ranks):
         return mismatch
@@ -78,18 +79,18 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
         return Diagnosis.among(live_ranks, cause.kind, absent, cause.because)
 
     if free:  # the stalled devices may wait for these ranks in a send or receive, which has no marker
-        reason = f"the device of {format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)} is stalled, and others are not"
-        idle = all(
-            observed.over and observed.row.cpu < IDLE_CPU for observed in free
-        )  # so they stand still whatever the devices do
-        return Diagnosis.among(live_ranks, "behind" if idle else "inconclusive", free if idle else live_ranks, [reason])
+        stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
+        reason = f"the device of {stalled_ranks} is stalled, and others are not"
+        # Idle ranks stand still whatever the devices do.
+        if all(observed.over and observed.row.cpu < IDLE_CPU for observed in free):
+            return Diagnosis.among(live_ranks, "behind", free, [reason])
+        return Diagnosis.among(live_ranks, "inconclusive", live_ranks, [reason])
 
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
         return Diagnosis.among(live_ranks, "stalled-in-collective", live_ranks, [reason])
-    return Diagnosis.among(
-        live_ranks, "device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, cause.because
-    )
+    kind = "device-stuck" if cause.kind == "not-arrived" else cause.kind
+    return Diagnosis.among(live_ranks, kind, awaited, cause.because)
 
 
 def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
@@ -129,7 +130,6 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     [(usual, count)] = Counter(standing.op for standing in positions.values()).most_common(1)
     odd = {rank for rank, standing in positions.items() if standing.op != usual}
     named = odd if odd and 2 * count > group_size else positions.keys()
-    diagnosis = Diagnosis.among(
-        live_ranks, "mismatched", [observed for observed in live_ranks if observed.rank in named], cause.because
-    )
+    culprits = [observed for observed in live_ranks if observed.rank in named]
+    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, cause.because)
     return replace(diagnosis, certain=True, sides=cause.sides)

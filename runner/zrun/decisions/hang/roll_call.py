@@ -141,11 +141,9 @@ class Diagnosis:
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Split the live ranks using the wait graph, or as a single process group if positions are unknown."""
     recorded = all(observed.recorded for observed in live_ranks)
-    cause = (
-        find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
-        if recorded and all(observed.standings for observed in live_ranks)
-        else None
-    )
+    cause = None
+    if recorded and all(observed.standings for observed in live_ranks):
+        cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
 
     paired = {observed.rank for observed in live_ranks if observed.in_point_to_point}
     if recorded and paired and (cause is None or paired.intersection(cause.culprits)):
@@ -155,14 +153,10 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
         return replace(diagnosis, certain=cause.certain, sides=cause.sides)
 
-    if recorded and all(
-        observed.row.step and not observed.row.coll_seq for observed in live_ranks
-    ):  # the ranks run independently
-        return Diagnosis(
-            _classify_uniform_stall(live_ranks, inside=False),
-            [observed for observed in live_ranks if observed.over] or list(live_ranks),
-            [],
-        )
+    are_independent = recorded and all(observed.row.step and not observed.row.coll_seq for observed in live_ranks)
+    if are_independent:
+        culprits = [observed for observed in live_ranks if observed.over] or list(live_ranks)
+        return Diagnosis(_classify_uniform_stall(live_ranks, inside=False), culprits, [])
 
     # Without the graph, the suspects are the ranks that have entered fewer collectives, or else fewer steps.
     inside = [observed for observed in live_ranks if observed.inside]
@@ -171,25 +165,19 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         furthest = max(observed.row.coll_seq for observed in inside)
         absent = [observed for observed in outside if observed.row.coll_seq < furthest]
         if not absent:
-            return Diagnosis(
-                "inconclusive",
-                list(live_ranks),
-                [],
-                [f"{format_ranks(observed.rank for observed in outside)} advanced beyond the others"],
-            )
+            reason = f"{format_ranks(observed.rank for observed in outside)} advanced beyond the others"
+            return Diagnosis("inconclusive", list(live_ranks), [], [reason])
         return Diagnosis.among(live_ranks, "not-arrived", absent)
 
     if recorded and len({observed.row.coll_seq for observed in live_ranks}) > 1:
         least = min(observed.row.coll_seq for observed in live_ranks)
         kind = "behind" if inside else "not-arrived"
-        return Diagnosis.among(
-            live_ranks, kind, [observed for observed in live_ranks if observed.row.coll_seq == least]
-        )
+        culprits = [observed for observed in live_ranks if observed.row.coll_seq == least]
+        return Diagnosis.among(live_ranks, kind, culprits)
     if len({observed.row.step for observed in live_ranks}) > 1:
         least = min(observed.row.step for observed in live_ranks)
-        return Diagnosis.among(
-            live_ranks, "behind", [observed for observed in live_ranks if observed.row.step == least]
-        )
+        culprits = [observed for observed in live_ranks if observed.row.step == least]
+        return Diagnosis.among(live_ranks, "behind", culprits)
     return Diagnosis(_classify_uniform_stall(live_ranks, bool(inside)), list(live_ranks), [])
 
 
@@ -226,7 +214,7 @@ def collective_of(diagnosis: Diagnosis) -> str | None:
             for observed in placed
             if observed.recorded and observed.row.coll_seq and not observed.row.meeting
         )
-        if places and any(observed.blocked for observed in group) | (group is diagnosis.waiting):
+        if places and (group is diagnosis.waiting or any(observed.blocked for observed in group)):
             return places.most_common(1)[0][0]
     return None
 
@@ -245,7 +233,10 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     because = "; ".join(diagnosis.because)
     who = format_ranks(observed.rank for observed in culprits)
     others = f"{len(_without_bystanders(waiting))} of {total} ranks"
-    alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
+    alike = who
+    if len(culprits) == total:
+        alike = f"all {total} ranks" if total > 1 else "the only rank"
+
     place = collective_of(diagnosis)
     duration = f"{min(observed.quiet_s for observed in culprits):.1f} s"
     details = format_details(culprits)
@@ -303,10 +294,18 @@ def format_details(group: Sequence[ObservedRank]) -> str:
 def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
     """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
     observed = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
-    state = "failed" if RowFlag.FAILED in row.flags else "finished" if RowFlag.FINISHED in row.flags else ""
-    state = state or ("alive" if RowFlag.ALIVE in row.flags else "absent")
+    if RowFlag.FAILED in row.flags:
+        state = "failed"
+    elif RowFlag.FINISHED in row.flags:
+        state = "finished"
+    elif RowFlag.ALIVE in row.flags:
+        state = "alive"
+    else:
+        state = "absent"
+
     where = f"in {observed.place}" if observed.inside else "in no collective"
-    where += f" (last {observed.place})" if row.coll_seq and not observed.inside else ""
+    if row.coll_seq and not observed.inside:
+        where += f" (last {observed.place})"
     return f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, last progress {row.age_s:.1f} s before"
 
 

@@ -27,9 +27,8 @@ def classify_hang(diagnosis: Diagnosis) -> str:
         return "gil-held"
     if all(observed.row.state == "D" for observed in diagnosis.culprits):
         return "uninterruptible"
-    if diagnosis.kind == "not-arrived" and all(
-        RowFlag.IN_LOADER in observed.row.flags for observed in diagnosis.culprits
-    ):
+    are_in_loader = all(RowFlag.IN_LOADER in observed.row.flags for observed in diagnosis.culprits)
+    if diagnosis.kind == "not-arrived" and are_in_loader:
         return "in-loader"
     return diagnosis.kind
 
@@ -38,10 +37,10 @@ def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
     """When no collective identifies a culprit, select the ranks in state D or blocked on the GIL."""
     if diagnosis.waiting or diagnosis.kind != "all-stuck":
         return diagnosis
-    for stuck in (
-        [observed for observed in diagnosis.culprits if observed.row.state == "D"],
-        [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags],
-    ):
+
+    uninterruptible = [observed for observed in diagnosis.culprits if observed.row.state == "D"]
+    gil_blocked = [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags]
+    for stuck in (uninterruptible, gil_blocked):
         if stuck and len(stuck) < len(diagnosis.culprits):
             return Diagnosis.among(diagnosis.culprits, "behind", stuck)
     return diagnosis

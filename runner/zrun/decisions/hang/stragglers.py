@@ -294,7 +294,8 @@ def _slow_part(ranks: Sequence[int], recent: Sequence[_Sample]) -> tuple[str, fl
         if slowest in sample.spent:
             own = _per_step(sample.spent[slowest])
             peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _PEERS) if rank not in ranks]
-            extras += [{part: own[part] - median(peer[part] for peer in peers) for part in _PARTS}] if peers else []
+            if peers:
+                extras.append({part: own[part] - median(peer[part] for peer in peers) for part in _PARTS})
 
     if not extras:
         return "", 0.0

@@ -62,11 +62,12 @@ def check_job_timeouts(spec: JobSpec) -> list[str]:
 
     total_s = spec.max_duration_s
     if total_s is not None:
-        stated = [(f"watchdog.{name}", s) for name, s in _explicit_timeouts(watchdog) if s >= total_s]
-        warnings += [
-            f"{name} ({format_seconds(s)}) is never reached: max_duration ({format_seconds(total_s)}) ends the job first"
-            for name, s in stated
-        ]
+        for name, seconds in _explicit_timeouts(watchdog):
+            if seconds >= total_s:
+                warnings.append(
+                    f"watchdog.{name} ({format_seconds(seconds)}) is never reached: "
+                    f"max_duration ({format_seconds(total_s)}) ends the job first"
+                )
 
     if spec.stop_grace_s > spec.preempt.grace_s and spec.stop_grace_s != JobSpec("", []).stop_grace_s:
         warnings.append(

@@ -63,7 +63,8 @@ class Limits:
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:
         before = learned or LearnedTimings()
         self._given = watchdog
-        self._before_s, self._before_warm_s = before.step_s, before.warm_s
+        self._before_s = before.step_s
+        self._before_warm_s = before.warm_s
         self._first_s = self._warm_s = 0.0
         self._steps: deque[float] = deque(maxlen=_RECENT)
         self._phases = dict(before.phases_s)
@@ -156,7 +157,7 @@ class Limits:
             least = WARM_FLOOR_S
             source = "an earlier attempt"
         elif self._first_s or self._warm_s:
-            slowest = max(self._first_s * warm, self._warm_s)
+            slowest = max(self._first_s, self._warm_s) if warm else self._warm_s
             source = "the first steps"
             least = FIRST_FLOOR_S if warm else WARM_FLOOR_S
         else:

@@ -139,9 +139,9 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
     """Detect ranks that are still inside a collective that other ranks have completed."""
     involved: set[int] = set()
     because = []
-    for group, sequence, op in sorted(
-        {(position.group, position.sequence, position.op) for position in inside.values()}
-    ):
+
+    collectives = {(position.group, position.sequence, position.op) for position in inside.values()}
+    for group, sequence, op in sorted(collectives):
         ranks_past = [
             other
             for other, positions in sorted(standings.items())

@@ -201,9 +201,9 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
         _merge_stop_requests(context, job.pending_stop, request)
         return
-    if job.stage in {Stage.SETTLING, Stage.ENDING} or (
-        job.pending_stop is not None and job.pending_stop.how is End.KILL
-    ):
+    has_failed = job.stage in {Stage.SETTLING, Stage.ENDING}
+    is_killing = job.pending_stop is not None and job.pending_stop.how is End.KILL
+    if has_failed or is_killing:
         request = request.as_kill()
 
     job.pending_stop = request
@@ -238,7 +238,9 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
         return
 
     hold_s = min(old.hold_s, new.hold_s)
-    context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal, hold_s)
+    context.job.pending_stop = PendingStop(
+        what, how, within, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
+    )
     context.set_timer(STOP, within + GUARD_S)
     context.set_reason(new.why)
 
@@ -276,7 +278,8 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
     if begin_from or job.over:
         # The requested starting point stays in effect until this launch commits a checkpoint.
-        job.resume, job.launched_after = begin_from or job.resume, job.attempt
+        job.resume = begin_from or job.resume
+        job.launched_after = job.attempt
     if begin_from and begin_from != "auto":  # steps repeated from that checkpoint count as progress
         job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
 

@@ -79,9 +79,9 @@ def advance_stopping(context: EventContext) -> None:
         return
 
     incident = job.open_incident
-    own_incident = (
-        incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
-    )
+    own_incident = None
+    if incident is not None and incident.attempt == attempt.number and not incident.suspicion:
+        own_incident = incident
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
         why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
@@ -95,9 +95,8 @@ def advance_stopping(context: EventContext) -> None:
     silent_nodes = [node.name for node in members(job) if node.silent]
     if silent_nodes:
         remarks.append(f"{', '.join(silent_nodes)} did not answer, so its workers may still be alive")
-    if (
-        own_incident is not None and own_incident.verdict is not None
-    ):  # a node's announced departure is the request, or part of it
+    # An incident without a verdict is a node's announced departure, which is the request or part of it.
+    if own_incident is not None and own_incident.verdict is not None:
         remarks.append(f"meanwhile {own_incident.headline}")
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
     conclusion = Conclusion(stage, request.why, _describe_final_save(context, attempt), tuple(remarks))
@@ -112,7 +111,9 @@ def advance_stopping(context: EventContext) -> None:
 
 
 def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outcome, incident: Incident | None) -> None:
-    attempt.outcome, attempt.ended_at, attempt.down = outcome, context.now, True
+    attempt.outcome = outcome
+    attempt.ended_at = context.now
+    attempt.down = True
     attempt.incident = incident.number if incident is not None else None
     context.cancel_timers(RECONNECT, SETTLE, STOP)
     record_progress(context, attempt.completed)
@@ -131,7 +132,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if verdict is None:
         return
 
-    incident.decision, incident.hint = decision.reason, decision.hint
+    incident.decision = decision.reason
+    incident.hint = decision.hint
     incident.waited = decision.waits
     incident.first_incident = decision.first_incident
     if decision.first_incident is not None:
@@ -153,16 +155,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         job.quarantine_lifted.append(batch)
         context.record("quarantine-lifted", batch=batch)
     if decision.quarantine and verdict.failure is not None:
-        if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:  # the batch is too large, not bad
-            incident.fault = FaultClass.POISON
-        job.quarantined += decision.quarantine
-        job.spent.poison_frame = frame_of(job, verdict.failure)
-        job.spent.poison_step = step_to_pass(job, verdict.failure, decision.quarantine)
-        job.spent.poison_attempt = attempt.number
-        for entry in decision.quarantine:
-            if description := _describe_skip(entry, verdict.failure):
-                job.skipped_data[entry] = description
-            context.record("quarantined", batch=entry, rank=verdict.rank)
+        _quarantine_data(context, attempt, incident, decision.quarantine)
 
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
@@ -180,6 +173,29 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         context.set_timer(BACKOFF, decision.backoff_s)
     context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")
     request_node_check(context, attempt, incident)
+
+
+def _quarantine_data(
+    context: EventContext, attempt: AttemptRecord, incident: Incident, entries: tuple[str, ...]
+) -> None:
+    """Leave these batches or samples out of later attempts, and keep what would show that this has not helped."""
+    job = context.job
+    assert incident.verdict is not None
+    failure = incident.verdict.failure
+    assert failure is not None
+
+    # A batch that runs out of memory is too large, not bad.
+    if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
+        incident.fault = FaultClass.POISON
+    job.quarantined += entries
+    job.spent.poison_frame = frame_of(job, failure)
+    job.spent.poison_step = step_to_pass(job, failure, entries)
+    job.spent.poison_attempt = attempt.number
+
+    for entry in entries:
+        if description := _describe_skip(entry, failure):
+            job.skipped_data[entry] = description
+        context.record("quarantined", batch=entry, rank=incident.verdict.rank)
 
 
 def _describe_skip(entry: str, failure: Failure) -> str:

@@ -63,8 +63,11 @@ def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
 def _return_to(context: EventContext, step: int, *, skipped: int) -> None:
     """Have the next attempt resume from `step`, and forget the saves and bad losses after it."""
     job = context.job
-    job.rollback_step, job.resume, job.launched_after = step, "auto", job.attempt
-    job.best_step, job.script_save = step, None  # the repeated steps count as progress
+    job.rollback_step = step
+    job.resume = "auto"
+    job.launched_after = job.attempt
+    job.best_step = step  # the repeated steps count as progress
+    job.script_save = None
     job.checkpoints = [saved for saved in job.checkpoints if saved.step <= step]
     job.bad_losses = [record for record in job.bad_losses if record.loss.step <= step]
     context.record("rolled-back", step=step, skipped_batches=skipped)

@@ -215,7 +215,10 @@ def _dispatch(context: EventContext, event: Event) -> str:
             handle_finding(context, event)
 
         case Suspected():
-            (commands if context.job.stage in LEAVING else faults).handle_suspicion(context, event)
+            if context.job.stage in LEAVING:
+                commands.handle_suspicion(context, event)
+            else:
+                faults.handle_suspicion(context, event)
         case RollCalled():
             faults.handle_roll_call(context, event)
         case Suspended():
@@ -253,8 +256,11 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
         context.record("submitted-again", job=event.job)
         return
 
-    job.spec, job.run_dir, job.fresh = spec_from_dict(event.spec), event.run_dir, event.fresh
-    job.shared, job.policy = event.shared, event.policy
+    job.spec = spec_from_dict(event.spec)
+    job.run_dir = event.run_dir
+    job.fresh = event.fresh
+    job.shared = event.shared
+    job.policy = event.policy
     job.resume = job.spec.checkpoint.resume
     job.submitted_at = job.stage_since = context.now
     job.reason = "submitted"
@@ -297,7 +303,10 @@ def _handle_timer(context: EventContext, name: str) -> None:
         if nodes.expire_disconnected(context, node):
             faults.handle_node_lost(context, node)
     elif name in {faults.PATIENCE, faults.BUSY}:
-        (commands if context.job.stage in LEAVING else faults).handle_patience_expired(context)
+        if context.job.stage in LEAVING:
+            commands.handle_patience_expired(context)
+        else:
+            faults.handle_patience_expired(context)
     elif name == start.SHORTAGE:
         commands.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
     elif name == exclusion.READMIT:

@@ -37,7 +37,13 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
     """
     job = context.job
     key = desired_state_key(context.job)
-    nodes_to_check = list(job.nodes.values()) if key != last else [job.nodes[heard]] if heard else []
+    if key != last:
+        nodes_to_check = list(job.nodes.values())
+    elif heard:
+        nodes_to_check = [job.nodes[heard]]
+    else:
+        nodes_to_check = []
+
     for node in nodes_to_check:
         order = derive_desired_state(job, node)
         if order is None:
@@ -45,7 +51,8 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
         last_order = node.order if node.order_boot == node.boot else None
         if last_order is None or _differs(last_order, order) or (node.name == heard and disagrees(node, order)):
             order = _with_event_number(order, context.number)
-            node.order, node.order_boot = order, node.boot
+            node.order = order
+            node.order_boot = node.boot
             context.actions.append(SendDesiredState(node.name, node.boot, order, context.number))
     return key
 
@@ -200,7 +207,13 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         raise AssertionError("cannot build a launch plan without a job spec")
 
     head = current.assignments[0]
-    strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node])
+    if spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node]):
+        lease = Lease.STRICT
+    elif len(current.assignments) > 1:
+        lease = Lease.SHARED
+    else:
+        lease = Lease.NONE
+
     return LaunchPlan(
         attempt=current.number,
         node_rank=assignment.node_rank,
@@ -217,7 +230,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         quarantined=[*current.quarantined, *job.skipped_batches],
         skip_setup=assignment.node in current.setup_done,
         devices=assignment.devices,
-        lease=Lease.STRICT if strict else Lease.SHARED if len(current.assignments) > 1 else Lease.NONE,
+        lease=lease,
         warm=current.warm,
         sync_steps=job.spent.sync_steps,
         after_oom=job.spent.host_oom,

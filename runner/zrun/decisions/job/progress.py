@@ -58,19 +58,21 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
         return
 
     if event.attempt > context.job.launched_after:
-        context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
+        # This launch now has a checkpoint to resume from.
+        context.job.resume = "auto"
+        context.job.fresh = False
         context.job.rollback_step = None
 
     context.job.checkpoints.append(
         CheckpointRecord(
-            event.attempt,
-            event.step,
-            event.batch,
-            event.path,
-            event.bytes,
-            event.seconds,
-            event.tier,
-            event.blocked_s,
+            attempt=event.attempt,
+            step=event.step,
+            batch=event.batch,
+            path=event.path,
+            bytes=event.bytes,
+            seconds=event.seconds,
+            tier=event.tier,
+            blocked_s=event.blocked_s,
         )
     )
 

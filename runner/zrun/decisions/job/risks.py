@@ -49,7 +49,9 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
 
-    strict = "a resume risk was reported and checkpoint.strict is set" if context.spec.checkpoint.strict else None
-    if job.stage in ACTIVE_STAGES and attempt.fatal_risk is None and (why := strict or _FATAL.get(event.risk.code)):
+    why = _FATAL.get(event.risk.code)
+    if context.spec.checkpoint.strict:
+        why = "a resume risk was reported and checkpoint.strict is set"
+    if why and job.stage in ACTIVE_STAGES and attempt.fatal_risk is None:
         attempt.fatal_risk = event.risk
         abort(context, why)

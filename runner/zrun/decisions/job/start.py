@@ -69,18 +69,17 @@ def try_to_start(context: EventContext) -> None:
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return
 
-    waits = describe_stray_nodes(job) or ([] if job.current is None or job.current.down else describe_active_nodes(job))
+    waits = describe_stray_nodes(job)
+    if not waits and job.current is not None and not job.current.down:
+        waits = describe_active_nodes(job)
     if waits:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
         return
 
     before = job.current.nodes if job.current is not None else ()
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), before, job.spares)
-    if (
-        not placement.nodes
-        and job.stage is Stage.RETRYING
-        and all(member.leaving_in_s is not None for member in members(job))
-    ):
+    cannot_restart = not placement.nodes and job.stage is Stage.RETRYING
+    if cannot_restart and all(member.leaving_in_s is not None for member in members(job)):
         leaving = f"all nodes of the job are leaving ({', '.join(before)})"
         conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
         persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
@@ -163,7 +162,13 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     job.attempts.append(record)
     job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
-    after = ", as requested" if cause == REQUESTED else f" after {cause}" if cause else ""
+
+    if cause == REQUESTED:
+        after = ", as requested"
+    elif cause:
+        after = f" after {cause}"
+    else:
+        after = ""
     context.transition(Stage.STARTING, f"attempt {number} {reason}{after}")
     context.record("attempt-ordered", attempt=number, nodes=list(nodes), cause=cause)
 
@@ -175,7 +180,16 @@ def _use_standbys(context: EventContext, nodes: int) -> bool:
 
 
 def _assign(node: Member, rank: int, address: str, nproc: int) -> NodeAssignment:
-    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices, nproc, node.host)
+    return NodeAssignment(
+        node=node.name,
+        boot=node.boot,
+        node_rank=rank,
+        address=address,
+        peer_port=node.peer_port,
+        devices=node.devices,
+        nproc=nproc,
+        host=node.host,
+    )
 
 
 def track_setup(context: EventContext, node: Member) -> None:
@@ -186,10 +200,8 @@ def track_setup(context: EventContext, node: Member) -> None:
     if node.doing in {Doing.STARTING, Doing.RUNNING, Doing.FINISHED} and job.stage in TRAINING:
         job.setup_done[node.name] = node.boot
     if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
-        context.transition(
-            Stage.SETUP,
-            f"running setup commands on {', '.join(member.name for member in members(job) if _is_in_setup(job, member))}",
-        )
+        names = ", ".join(member.name for member in members(job) if _is_in_setup(job, member))
+        context.transition(Stage.SETUP, f"running setup commands on {names}")
     elif job.stage is Stage.SETUP and not any(_is_in_setup(job, member) for member in members(job)):
         context.transition(Stage.STARTING, f"attempt {job.attempt}: setup finished, starting workers")
 
@@ -217,7 +229,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.last_step = max(current.last_step or 0, event.first_step)
     current.resumed_step = event.resumed_step
     current.resumed_from = event.resumed_from
-    current.restore_s, current.first_step_s = event.restore_s, event.first_step_s
+    current.restore_s = event.restore_s
+    current.first_step_s = event.first_step_s
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.resume_verified = event.verified
@@ -238,7 +251,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if not event.first_step and current.delegated:
         origin = "is running; its steps are not watched"
     if event.resumed_step:
-        before = job.attempts[-2:][0]
+        before = job.attempts[-2] if len(job.attempts) > 1 else current
         is_clean = before is not current and before.outcome != "fault" and before.reached == event.resumed_step
         checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
         origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
@@ -266,12 +279,8 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
     """Credit the previous attempt with a checkpoint that it saved while no coordinator was running."""
     earlier = [attempt for attempt in context.job.attempts if attempt.number < current.number]
     step = current.resumed_step or 0
-    if (
-        earlier
-        and current.resume == "auto"
-        and current.rollback_step is None
-        and step > max(attempt.completed for attempt in earlier)
-    ):
+    resumes_from_newest = current.resume == "auto" and current.rollback_step is None
+    if earlier and resumes_from_newest and step > max(attempt.completed for attempt in earlier):
         record_step(earlier[-1], step)
         record_progress(context, step)
         current.best_before = max(current.best_before, step)
@@ -292,6 +301,7 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
     ended = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
     if current.first_step == 0 and context.job.best_step:
         return
+
     incident.recovered_s = context.now - incident.opened_at
     # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
     trained = next(
@@ -313,7 +323,8 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
 
 def _record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
     """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
-    ended = context.job.attempts[-2:][0]
+    attempts = context.job.attempts
+    ended = attempts[-2] if len(attempts) > 1 else current
     if ended.incident and ended.outcome != "fault" and current.resumed_step and current.rollback_step is None:
         incident = context.job.incidents[ended.incident - 1]
         incident.steps_lost = max(0, ended.reached - current.resumed_step)
@@ -361,7 +372,9 @@ def finish_if_done(context: EventContext) -> None:
     if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
         return
 
-    current.outcome, current.ended_at, current.down = "finished", context.now, True
+    current.outcome = "finished"
+    current.ended_at = context.now
+    current.down = True
     record_recovery(context, "finished")
     disposable = [step for node in members(job) for step in node.disposable]
     handle_pruned(context, CheckpointsPruned(current.number, disposable))  # their node deletes them as it is released

@@ -63,7 +63,10 @@ def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
 def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool:
     """Return whether a `raise` in user code started the chain, so that its message is not from torch."""
     frames = _FRAME.findall(_NEXT_IN_CHAIN.split(traceback or "", maxsplit=1)[0])
-    return bool(frames) and _user_code(traceback, where).has(frames[-1][0]) and frames[-1][3].startswith("raise")
+    if not frames:
+        return False
+    file, _, _, code = frames[-1]
+    return _user_code(traceback, where).has(file) and code.startswith("raise")
 
 
 def raising_file(traceback: str | None) -> str:

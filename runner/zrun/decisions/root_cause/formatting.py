@@ -49,11 +49,14 @@ def explain_crash(cause: Failure) -> list[str]:
     if cause.code == ErrorCode.DEVICE_ERROR:
         unknown = "line" if cause.batch_is_suspect else "line, step and batch"
         return [f"device errors are asynchronous, so the {unknown} that launched the failed kernel may be earlier"]
-    text = text_of(cause)
-    if native := _NATIVE_MESSAGE.search("\n".join(cause.last_lines)) if cause.signal == "SIGABRT" else None:
-        unequal = ["the ranks used different tensor sizes in a collective; the wrong size may be on a peer"]
-        return [f'native error: "{native[1][:240]}"', *(unequal if "collective mismatch" in native[1] else [])]
 
+    if cause.signal == "SIGABRT" and (native := _NATIVE_MESSAGE.search("\n".join(cause.last_lines))):
+        reasons = [f'native error: "{native[1][:240]}"']
+        if "collective mismatch" in native[1]:
+            reasons.append("the ranks used different tensor sizes in a collective; the wrong size may be on a peer")
+        return reasons
+
+    text = text_of(cause)
     if lost_loader_worker(cause):
         return ["one of its DataLoader workers exited without an error message and was probably killed"]
     if "DataLoader worker" in text and ("killed by signal" in text or "exited unexpectedly" in text):
@@ -86,9 +89,13 @@ def describe_out_of_memory(cause: Failure) -> str:
     if "DataLoader worker" in (cause.message or "") or lost_loader_worker(cause):
         text = "the kernel's OOM killer killed one of its DataLoader workers"
 
-    usage = [f"peak {format_mebibytes(cause.peak_rss_bytes)} resident"] if cause.peak_rss_bytes else []
-    usage += [f"cgroup limit {format_mebibytes(cause.memory_limit_bytes)}"] if cause.memory_limit_bytes else []
-    text += f" ({', '.join(usage)})" if usage else ""
+    usage = []
+    if cause.peak_rss_bytes:
+        usage.append(f"peak {format_mebibytes(cause.peak_rss_bytes)} resident")
+    if cause.memory_limit_bytes:
+        usage.append(f"cgroup limit {format_mebibytes(cause.memory_limit_bytes)}")
+    if usage:
+        text += f" ({', '.join(usage)})"
 
     if cause.held_bytes is None:
         return text
@@ -138,7 +145,8 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     subject = "the host of rank" if suspicion.on_device else "rank"
     sides = [rank for rank in suspicion.sides if rank in lines]
     if places := [f"{subject} {rank} at {format_call(lines[rank], calls.get(rank))}" for rank in sides]:
-        return f"{text}; {('; ' if any(map(calls.get, sides)) else ', ').join(places)}"
+        separator = "; " if any(map(calls.get, sides)) else ", "
+        return f"{text}; {separator.join(places)}"
 
     if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
         return text
@@ -181,7 +189,8 @@ def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[
         return f"{who} {description}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
     rivals = [failure for failure in rest if weigh(failure) is weigh(cause)]
     if rivals:
-        return f"{who} {description}, {min(failure.at for failure in rivals) - cause.at:.2f} s before the next failure that could be a cause"
+        lead_s = min(failure.at for failure in rivals) - cause.at
+        return f"{who} {description}, {lead_s:.2f} s before the next failure that could be a cause"
     return f"{who} {description}; no other failure could be a cause"
 
 
@@ -233,5 +242,10 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
 def _quote(failure: Failure) -> str:
     """Quote the first line of an exception, or else the rank's last line of output or its signal."""
     lines = [line.strip() for line in text_of(failure).splitlines() if line.strip()]
-    text = lines[0] if failure.exception and lines else (lines[-1] if lines else failure.signal or "")
+    if not lines:
+        text = failure.signal or ""
+    elif failure.exception:
+        text = lines[0]
+    else:
+        text = lines[-1]
     return f'"{text[:117] + "…" if len(text) > 118 else text}"'

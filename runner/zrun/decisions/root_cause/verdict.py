@@ -165,7 +165,8 @@ def _failure_verdict(
         headline = headline.replace(f", batch {cause.batch}", "")
     if fault is FaultClass.DISK and not mentions_disk_full(headline):
         detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
-        headline += f": {truncate_line(detail)}" if detail else ""
+        if detail:
+            headline += f": {truncate_line(detail)}"
     # The headline begins with one rank or node. Name all that failed alike instead.
     if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
         headline = format_ranks(failure.rank for failure in alike) + headline[len(f"rank {cause.rank}") :]
@@ -176,8 +177,17 @@ def _failure_verdict(
     if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
         signature = f"{signature}|rank {cause.rank}"
     rank = cause.rank if cause.rank >= 0 and cause.kind is not FailureKind.NODE else None
-    together = _ranks(alike) if rank is not None else ()
-    return Verdict(fault, rank, cause.node, cause, headline, tuple(reasons), _ranks(rest), together, signature)
+    return Verdict(
+        fault=fault,
+        rank=rank,
+        node=cause.node,
+        failure=cause,
+        headline=headline,
+        because=tuple(reasons),
+        followed=_ranks(rest),
+        alike=_ranks(alike) if rank is not None else (),
+        same_as=signature,
+    )
 
 
 def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
@@ -194,10 +204,16 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     others = [failure for failure in ordered if failure is not first]
 
     def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
-        headline = format_headline(first)
-        signature = failure_signature(first)
         return Verdict(
-            fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), signature
+            fault=fault,
+            rank=first.rank,
+            node=first.node,
+            failure=first,
+            headline=format_headline(first),
+            because=reasons,
+            followed=_ranks(others),
+            alike=(first.rank,),
+            same_as=failure_signature(first),
         )
 
     if not is_collective_timeout(first):
@@ -225,21 +241,31 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     )
     rest = [failure for failure in ordered if failure not in absent]
     return Verdict(
-        FaultClass.HANG,
-        culprit.rank,
-        culprit.node,
-        culprit,
-        headline,
-        reasons,
-        _ranks(rest),
-        _ranks(absent),
-        f"not-arrived|{culprit.rank}",
+        fault=FaultClass.HANG,
+        rank=culprit.rank,
+        node=culprit.node,
+        failure=culprit,
+        headline=headline,
+        because=reasons,
+        followed=_ranks(rest),
+        alike=_ranks(absent),
+        same_as=f"not-arrived|{culprit.rank}",
     )
 
 
 def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, same_as: str) -> Verdict:
     because = (why, *describe_secondary_failures(failures, since=None))
-    return Verdict(FaultClass.CRASH, None, None, None, headline, because, _ranks(failures), (), same_as)
+    return Verdict(
+        fault=FaultClass.CRASH,
+        rank=None,
+        node=None,
+        failure=None,
+        headline=headline,
+        because=because,
+        followed=_ranks(failures),
+        alike=(),
+        same_as=same_as,
+    )
 
 
 def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str]]:

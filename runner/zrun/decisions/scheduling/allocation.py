@@ -124,7 +124,9 @@ class _Allocator:
         if len(job_nodes) >= most:
             return
 
-        for node in self._free(claim) if free is None else free:
+        if free is None:
+            free = self._free(claim)
+        for node in free:
             if len(job_nodes) >= most:
                 return
             left = self._left[node]
@@ -132,9 +134,9 @@ class _Allocator:
                 continue  # the nodes just taken have made this one necessary for the reservation
 
             offered_devices = claim.offered.get(node)
-            devices = (
-                offered_devices if offered_devices is not None and set(offered_devices) <= set(left.free) else None
-            )
+            devices: Devices = None
+            if offered_devices is not None and set(offered_devices) <= set(left.free):
+                devices = offered_devices
             job_nodes[node] = left.take(claim.job, claim.need, devices)
             if self._first is not None:
                 self._first.record_allocation(claim, node)

@@ -159,10 +159,10 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
                 faulty[node] = problems[node]
 
     return CheckVerdict(
-        [node for node in nodes if node in passed],
-        faulty,
-        [result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
-        {node: problem for node, problem in problems.items() if node not in passed and node not in faulty},
+        passed=[node for node in nodes if node in passed],
+        faulty=faulty,
+        links=[result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
+        unclear={node: problem for node, problem in problems.items() if node not in passed and node not in faulty},
         bandwidths=[(*result.nodes, result.bytes_per_s) for result in results if result.bytes_per_s],
         slow=_find_slow(results),
     )

@@ -58,7 +58,8 @@ class NodeRegistry:
             case NodeJoined():
                 if event.digest in self.invitations:
                     invitation = self.invitations[event.digest]
-                    invitation.node, invitation.boot = event.node, event.boot
+                    invitation.node = event.node
+                    invitation.boot = event.boot
             case NodeStruck():
                 self.strike(event.node, event.why, now, hardware=event.hardware)
             case NodeCleared():
@@ -69,7 +70,7 @@ class NodeRegistry:
     def strike(self, node: str, why: str, now: float, *, hardware: bool = False) -> None:
         """Record a fault, and quarantine the node after a hardware fault or STRIKES faults within WITHIN_S."""
         conduct = self.conduct.setdefault(node, FaultHistory())
-        conduct.strikes = [strike for strike in conduct.strikes if strike[0] > now - WITHIN_S] + [(now, why)]
+        conduct.strikes = [(at, reason) for at, reason in conduct.strikes if at > now - WITHIN_S] + [(now, why)]
         conduct.hardware = hardware
         if (hardware or len(conduct.strikes) >= STRIKES) and now >= conduct.until:
             conduct.until = now + min(QUARANTINE_S * 2**conduct.times, LONGEST_S)

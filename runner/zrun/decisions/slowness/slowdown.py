@@ -167,4 +167,8 @@ def _describe(step: int, before: Sequence[_Window], after: Sequence[_Window]) ->
 def _format(seconds: float) -> str:
     if seconds >= 1:
         return f"{seconds:.1f} s"
-    return f"{seconds * 1e3:.0f} ms" if seconds >= 0.01 else f"{seconds * 1e3:.2g} ms" if seconds >= 1e-4 else "0 ms"
+    if seconds >= 0.01:
+        return f"{seconds * 1e3:.0f} ms"
+    if seconds >= 1e-4:
+        return f"{seconds * 1e3:.2g} ms"
+    return "0 ms"

@@ -70,7 +70,10 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     """Return the job's live status at machine time `now`."""
     job_pace = pace(reports.blocks)
     hung = hung_ranks(job)
-    world = job.current.world or 0 if job.current is not None and not job.over else 0
+    world = 0
+    if job.current is not None and not job.over:
+        world = job.current.world or 0
+    ranks = ranks_view(reports.blocks, hung, world, over=job.over, blamed=_root_cause_ranks(job))
 
     return {
         "job": job.job,
@@ -92,7 +95,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "resume_point": resume_point_view(
             job, common_snapshot_step(reports.copies), reports.missing_mirrors, reports.mirrored_step
         ),
-        "ranks": (ranks := ranks_view(reports.blocks, hung, world, over=job.over, blamed=_root_cause_ranks(job))),
+        "ranks": ranks,
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
@@ -137,9 +140,8 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     groups: dict[tuple[Any, ...], ExitGroup] = {}
     for end in rank_exits_view(attempt, decisive):
         key = (not end["cause"], end["exit_code"], end["signal"], end["reason"])
-        group = groups.setdefault(
-            key, cast("ExitGroup", {**{name: value for name, value in end.items() if name in shared}, "ranks": []})
-        )
+        exit_status = {name: value for name, value in end.items() if name in shared}
+        group = groups.setdefault(key, cast("ExitGroup", {**exit_status, "ranks": []}))
         group["ranks"].append(end["rank"])
 
     return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]

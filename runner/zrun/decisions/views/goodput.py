@@ -141,13 +141,12 @@ def _total_productive_s(job: Job, end: float, completed: int, standstill: Stands
     for attempt, span in _standstills(job, standstill):
         until = end if attempt.ended_at is None else attempt.ended_at
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
-    productive = (
-        _productive_s(
-            job.attempts, index, end, completed, hung.get(attempt.number, 0.0) + saves.get(attempt.number, 0.0)
-        )
-        for index, attempt in enumerate(job.attempts)
-    )
-    return sum(productive)
+
+    productive_s = []
+    for index, attempt in enumerate(job.attempts):
+        idle_s = hung.get(attempt.number, 0.0) + saves.get(attempt.number, 0.0)
+        productive_s.append(_productive_s(job.attempts, index, end, completed, idle_s))
+    return sum(productive_s)
 
 
 def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, idle_s: float) -> float:

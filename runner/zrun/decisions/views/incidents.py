@@ -58,14 +58,26 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     where = _first(failure.where if failure else None, stall.where if stall else None)
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
-    suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
+
+    rank: int | None = None
+    ranks: list[int] = []
+    because: list[str] = []
+    if verdict is not None:
+        rank = verdict.rank
+        ranks = list(verdict.alike)
+        because = list(verdict.because)
+    elif suspected is not None:
+        ranks = list(suspected.ranks)
+        because = list(suspected.because)
+        if ranks and not suspected.ambiguous:
+            rank = ranks[0]
 
     view: IncidentSummary = truncate_strings(
         {
             "id": incident.number,
             "class": incident.fault.value,
-            "rank": verdict.rank if verdict is not None else suspect,
-            "ranks": list(verdict.alike) if verdict is not None else list(suspected.ranks) if suspected else [],
+            "rank": rank,
+            "ranks": ranks,
             "node": node,
             "nodes": nodes,
             "exit_code": failure.exit_code if failure and not by_us else None,
@@ -89,7 +101,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "frames": excerpt(failure.traceback, where=failure.where) if failure else [],
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
-            "because": list(verdict.because if verdict is not None else suspected.because if suspected else ()),
+            "because": because,
             "followed": list(verdict.followed) if verdict is not None else [],
             "detected_s": rounded(incident.detected_s),
             "recovered_s": rounded(incident.recovered_s),
@@ -128,6 +140,12 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
 
+    kind: str | None = None
+    if suspected is not None:
+        kind = suspected.kind
+    elif failure is not None:
+        kind = failure.kind.value
+
     evidence: IncidentEvidence = truncate_strings(
         {
             "traceback": failure.traceback if failure else None,
@@ -137,7 +155,7 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
             "roll_call": suspected.roll_call if suspected else None,
             "provable": suspected.provable if suspected else None,
             "confidence": (suspected.confidence or None) if suspected else None,
-            "kind": suspected.kind if suspected else failure.kind.value if failure else None,
+            "kind": kind,
         }
     )
     return {"job": job.job, **incident_summary(job, incident, wall_clock), **evidence}

@@ -92,7 +92,13 @@ def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
 def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
     """Report a restart once training has resumed, so that the fault's cost is known."""
     step = attempt.resumed_step
-    origin = "" if step is None else f" at step {step}" if step else " from the beginning"
+    if step is None:
+        origin = ""
+    elif step:
+        origin = f" at step {step}"
+    else:
+        origin = " from the beginning"
+
     why = f" ({attempt.cause or 'launched again'})"
     facts = dict[str, Any](attempt=attempt.number, step=step)
     if before := [other for other in job.incidents if other.attempt == previous.number and not other.suspicion]:
@@ -131,4 +137,5 @@ def _known(facts: dict[str, Any]) -> dict[str, Any]:
 
 def _cut(text: str, ending: str = "") -> str:
     """Join the two within LONGEST. The ending keeps up to half of that."""
-    return truncate(text, LONGEST - len(ending := truncate(ending, LONGEST // 2))) + ending
+    ending = truncate(ending, LONGEST // 2)
+    return truncate(text, LONGEST - len(ending)) + ending

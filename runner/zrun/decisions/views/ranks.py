@@ -66,8 +66,9 @@ def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
         # A row begins with its rank.
         reported = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
         first = reported if reported < LARGEST_WORLD else first
-        ranges.append((first, block.count or block.planned))
-        first += ranges[-1][1]
+        count = block.count or block.planned
+        ranges.append((first, count))
+        first += count
     return ranges
 
 
@@ -75,12 +76,19 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
     rows = list(_PACE.iter_unpack(join_rows(blocks)))
     if not rows:
         return Pace()
-    completed = min(
-        0 if not flags & _STEPPING else step if flags & _FINISHED or phase == _DONE else step - 1
-        for step, _, phase, flags in rows
-    )
-    slowest_s = max(_finite(row[1] for row in rows))
-    return Pace(len(rows), min(row[0] for row in rows), max(0, completed), slowest_s)
+
+    completed_steps = []
+    for step, _, phase, flags in rows:
+        if not flags & _STEPPING:
+            completed_steps.append(0)
+        elif flags & _FINISHED or phase == _DONE:
+            completed_steps.append(step)
+        else:
+            completed_steps.append(step - 1)
+
+    reached = min(step for step, _, _, _ in rows)
+    slowest_s = max(_finite(step_s for _, step_s, _, _ in rows))
+    return Pace(ranks=len(rows), step=reached, completed=max(0, min(completed_steps)), step_s=slowest_s)
 
 
 def motion(blocks: Sequence[NodeRows]) -> Motion | None:
@@ -98,7 +106,8 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
 
             steps.append(step)
             step_times.append(step_s)
-            quiet_times.append((coll_age if flags & _RECORDER and seq and coll_age < age else age) + block.heard_s)
+            quiet_s = coll_age if flags & _RECORDER and seq and coll_age < age else age
+            quiet_times.append(quiet_s + block.heard_s)
             if flags & _BUSY or (cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE):  # NCCL spins while it waits
                 idle = False
 

@@ -165,7 +165,15 @@ def job_view(
         warnings.append(job.start_check.warning)
 
     return {
-        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache(), standstill, saves),
+        **_outline(
+            job,
+            now,
+            nodes,
+            wall_clock=wall_times(job, submitted_unix),
+            past=past or ViewCache(),
+            standstill=standstill,
+            saves=saves,
+        ),
         **overdue_view(job, now, standstill),
         "metrics": next((dict(node.metrics) for node in nodes.values() if node.metrics), {}),
         "warnings": warnings,
@@ -211,7 +219,15 @@ def verdict_view(
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
     reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
-    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache(), standstill, saves)
+    view = _outline(
+        job,
+        now=None,
+        nodes=reports,
+        wall_clock=wall_times(job, submitted_unix),
+        past=past or ViewCache(),
+        standstill=standstill,
+        saves=saves,
+    )
     return {**view, "nodes": [{**node, "heard_s": None} for node in view["nodes"]]}
 
 
@@ -227,7 +243,8 @@ def _outline(
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
     accounts = {rank: account for node in nodes.values() for rank, account in node.accounts.items()}
-    latest, until = ([], job.ended_at) if now is None else (rows, now)
+    latest = [] if now is None else rows
+    until = job.ended_at if now is None else now
 
     return {
         "job": job.job,

@@ -32,16 +32,17 @@ _BYTES: Final = {
     "TiB": 2**40,
     "PiB": 2**50,
 }
+_UNIT_NAMES: Final = {
+    "ms": ("msec", "millisecond"),
+    "s": ("sec", "second"),
+    "m": ("min", "minute"),
+    "h": ("hr", "hour"),
+    "d": ("day",),
+    "w": ("wk", "week"),
+}
 _SECONDS_BY_NAME: Final = {
     name: _SECONDS[unit]
-    for unit, stems in {
-        "ms": ("msec", "millisecond"),
-        "s": ("sec", "second"),
-        "m": ("min", "minute"),
-        "h": ("hr", "hour"),
-        "d": ("day",),
-        "w": ("wk", "week"),
-    }.items()
+    for unit, stems in _UNIT_NAMES.items()
     for name in (unit, *stems, *(f"{stem}s" for stem in stems))
 } | {"us": 1e-6, "µs": 1e-6}
 _BYTES_BY_NAME: Final = (

@@ -111,9 +111,8 @@ def check_env_name(text: str) -> None:
 
 
 def signal_name(text: str) -> str:
-    name = next((member.name for member in signal.Signals if text == str(member.value)), text.upper()).removeprefix(
-        "SIG"
-    )
+    names_by_number = {str(member.value): member.name for member in signal.Signals}
+    name = names_by_number.get(text, text.upper()).removeprefix("SIG")
     if name not in _SIGNALS:
         raise Wrong(
             f"{quoted(text)} is not a signal",

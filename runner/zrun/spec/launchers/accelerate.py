@@ -73,11 +73,8 @@ def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
         if processes > 1:
             translation.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")
     elif processes:
-        translation.set(
-            "nproc_per_node",
-            str(processes // machines),
-            "--num_processes" if "num_processes" in explicit_options else "",
-        )
+        origin = "--num_processes" if "num_processes" in explicit_options else ""
+        translation.set("nproc_per_node", str(processes // machines), origin)
 
 
 def _ask_accelerate(translation: Translation, words: list[str]) -> dict[str, Any]:

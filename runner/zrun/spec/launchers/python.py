@@ -17,7 +17,8 @@ def translate(translation: Translation) -> None:
     python, *words = translation.run
     if translation.follows_path and "setup" not in translation.settings and "/" not in python:
         on_path = shutil.which(python, path=translation.environment.get("PATH"))
-        python = on_path if on_path and Path(on_path).parent != Path(sys.executable).parent else python
+        if on_path and Path(on_path).parent != Path(sys.executable).parent:
+            python = on_path
     if python not in ("python", "python3"):
         translation.set("python", python, quoted(python))
         translation.python = str(translation.workdir / python) if "/" in python else python
@@ -42,7 +43,8 @@ def translate(translation: Translation) -> None:
             translation.set(f"env.{_X_OPTIONS[value]}", "1", f"python -X {value}")
         elif letter in _FLAGS or letter == "u":  # ranks are always unbuffered
             flags += letter
-            words[:0] = [f"-{value}"] if value else []
+            if value:  # flags may be joined, as in -uB
+                words.insert(0, f"-{value}")
         else:
             raise Wrong(f"python's option {quoted(word)} is not supported", "remove it, or run it from a shell script")
 

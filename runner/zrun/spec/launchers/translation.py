@@ -128,9 +128,9 @@ class OptionParser:
 
         option, equals, value = word.partition("=")
         name = option.removeprefix("--").replace("_", "-")
-        matches = (
-            [name] if name in self.names else [candidate for candidate in self.names if candidate.startswith(name)]
-        )
+        matches = [name]
+        if name not in self.names:  # it may be an abbreviation
+            matches = [candidate for candidate in self.names if candidate.startswith(name)]
         if not matches:
             raise Wrong(f"{self.launcher} has no option {quoted(option)}", self._advise(name))
         if len(matches) > 1:

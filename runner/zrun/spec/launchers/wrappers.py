@@ -51,7 +51,9 @@ def translate(translation: Translation) -> None:
             raise Wrong(f"{name}'s option {option} is not supported", f"put `cd DIR &&` before {name}, or set workdir")
         if name == "uv" and option in _TEMPORARY:
             raise Wrong(f"uv deletes the environment of {option} before the ranks start", _KEEP_ENVIRONMENT)
-        words += [word, rest.pop(0)] if rest and word in TOOLS[name].split() else [word]
+        words.append(word)
+        if rest and word in TOOLS[name].split():
+            words.append(rest.pop(0))
 
     if not rest:
         raise Wrong(f"{name} run has no command", f"{shlex.join(words)} train.py")

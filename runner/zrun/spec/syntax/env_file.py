@@ -45,7 +45,7 @@ def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:
             raise UsageError(f"{path}:{line}: expected NAME=VALUE")
 
         is_single_quoted = source.partition("=")[2].lstrip().startswith("'")
-        values[name] = (
-            value if is_single_quoted else "".join(part.resolve({**known, **values}) for part in parse_variables(value))
-        )
+        if not is_single_quoted:
+            value = "".join(part.resolve({**known, **values}) for part in parse_variables(value))
+        values[name] = value
     return values

@@ -79,7 +79,8 @@ def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
         if piece["plain"] or piece["braced"]:
             value = variables.require(piece)
             first, *others = [value] if assigns else re.split(r"[ \t\n]+", value)
-            fields[-1] += [first] if first else []
+            if first:
+                fields[-1].append(first)
             fields += [[other] if other else [] for other in others]
         elif piece[0].startswith('"'):
             fields[-1].append(_IN_DOUBLE_QUOTES.sub(inside_quotes, piece[0][1:-1]))

@@ -51,10 +51,13 @@ class Variables:
 
     def expand(self, text: str) -> str:
         """Expand `text`, leaving references without a value as they are."""
+
+        def substitute(reference: re.Match[str]) -> str:
+            value = self.resolve(reference)
+            return reference[0] if value is None else value
+
         home, rest = self.split_home(text)
-        return home + REFERENCE.sub(
-            lambda reference: reference[0] if (value := self.resolve(reference)) is None else value, rest
-        )
+        return home + REFERENCE.sub(substitute, rest)
 
     def split_home(self, text: str) -> tuple[str, str]:
         """Return the directory that a leading `~` stands for, or an empty string, and the remaining text."""

@@ -16,13 +16,15 @@ def choose_addresses(nodes: Sequence[Member], interface: str) -> dict[str, str]:
     """
     if interface != "auto":
         return {node.name: _interface_address(node.networks, interface) or node.address for node in nodes}
-    elsewhere = [node.address for node in nodes if node.address and not _is_loopback(node.address)]
-    return {
-        node.name: _find_shared_address(node.networks, elsewhere) or node.address
-        if elsewhere and _is_loopback(node.address)
-        else node.address
-        for node in nodes
-    }
+
+    remote_addresses = [node.address for node in nodes if node.address and not _is_loopback(node.address)]
+    addresses = {}
+    for node in nodes:
+        if remote_addresses and _is_loopback(node.address):
+            addresses[node.name] = _find_shared_address(node.networks, remote_addresses) or node.address
+        else:
+            addresses[node.name] = node.address
+    return addresses
 
 
 def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
@@ -37,20 +39,26 @@ def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
         return addresses  # a host name does not show its network
 
     interfaces = [ip_interface(address) for address in first.networks.values()]
-    near = [
-        str(interface.ip)
-        for interface in interfaces
-        if not interface.ip.is_loopback and others and all(ip in interface.network for ip in others)
-    ]
-    return addresses | {first.name: near[0]} if near and addresses[first.name] not in near else addresses
+    shared_addresses = []
+    for interface in interfaces:
+        reaches_others = bool(others) and all(ip in interface.network for ip in others)
+        if reaches_others and not interface.ip.is_loopback:
+            shared_addresses.append(str(interface.ip))
+
+    if not shared_addresses or addresses[first.name] in shared_addresses:
+        return addresses
+    return addresses | {first.name: shared_addresses[0]}
 
 
 def _find_shared_address(networks: Mapping[str, str], others: Sequence[str]) -> str:
     """Return an address on one of the other nodes' networks, or else any address except loopback."""
     interfaces = [ip_interface(address) for address in networks.values()]
-    near = [interface for interface in interfaces if any(ip_address(other) in interface.network for other in others)]
-    far = [interface for interface in interfaces if not interface.ip.is_loopback]
-    return str((near or far)[0].ip) if near or far else ""
+    candidates = [
+        interface for interface in interfaces if any(ip_address(other) in interface.network for other in others)
+    ]
+    if not candidates:
+        candidates = [interface for interface in interfaces if not interface.ip.is_loopback]
+    return str(candidates[0].ip) if candidates else ""
 
 
 def _interface_address(networks: Mapping[str, str], interface: str) -> str:

@@ -39,7 +39,17 @@ def drain_nodes(context: EventContext) -> None:
         node, why = min(unhealthy.items())
         incident = context.open_incident(FaultClass.HARDWARE, f"node {node}: {why}")
         because = ("the node reported this before any rank failed",)
-        incident.verdict = Verdict(FaultClass.HARDWARE, None, node, None, incident.headline, because, (), (), "")
+        incident.verdict = Verdict(
+            FaultClass.HARDWARE,
+            rank=None,
+            node=node,
+            failure=None,
+            headline=incident.headline,
+            because=because,
+            followed=(),
+            alike=(),
+            same_as="",
+        )
         incident.decision = f"saving, then continuing without {node}"
         context.update_incident(incident)
     else:

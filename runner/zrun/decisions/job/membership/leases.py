@@ -53,10 +53,13 @@ def is_proved_down(absence: Absence, witness: Witness) -> bool:
 
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
     """Return the absent nodes whose ranks may still be running because the attempt has made progress."""
-    if any(absence.lost and (absence.died is None or now - absence.died >= lease_s) for absence in absent):
-        return frozenset()  # no collective has included all nodes for a lease
-    return frozenset(
-        absence.node
-        for absence in absent
-        if not (absence.lost or witness.covers(absence.since, lease_s) or is_proved_down(absence, witness))
-    )
+    for absence in absent:
+        if absence.lost and (absence.died is None or now - absence.died >= lease_s):
+            return frozenset()  # no collective has included all nodes for a lease
+
+    nodes = set()
+    for absence in absent:
+        has_stopped = absence.lost or witness.covers(absence.since, lease_s) or is_proved_down(absence, witness)
+        if not has_stopped:
+            nodes.add(absence.node)
+    return frozenset(nodes)

@@ -62,12 +62,9 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
     """Return whether several nodes hung and nothing points to one of them or to the script."""
     verdict = incident.verdict
     suspected = incident.suspected
-    if (
-        job.policy < Policy.V2
-        or len(attempt.assignments) == 1
-        or verdict is None
-        or verdict.fault is not FaultClass.HANG
-    ):
+    if job.policy < Policy.V2 or len(attempt.assignments) == 1:
+        return False
+    if verdict is None or verdict.fault is not FaultClass.HANG:
         return False
 
     if suspected is None:
@@ -143,7 +140,9 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
     if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
-    incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
+    incident.verdict = verdict
+    incident.fault = verdict.fault
+    incident.headline = verdict.headline
 
     for node, problem in event.faulty.items():
         why = f"the node check after incident {incident.number} of {job.job}"

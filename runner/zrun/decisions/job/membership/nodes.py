@@ -39,18 +39,32 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
         node.past_boots.add(node.boot)
         node.unfit = node.excluded = ""
 
-    node.boot, node.doing, node.attempt, node.seen = event.boot, event.doing, event.attempt, event.seen
-    node.settled, node.collected = event.settled, event.collected
-    node.stopped_at, node.saved_at, node.step = event.stopped_at, event.saved_at, event.step
-    node.leaving_in_s, node.warned = event.leaving_in_s, event.warned
+    node.boot = event.boot
+    node.doing = event.doing
+    node.attempt = event.attempt
+    node.seen = event.seen
+    node.settled = event.settled
+    node.collected = event.collected
+    node.stopped_at = event.stopped_at
+    node.saved_at = event.saved_at
+    node.step = event.step
+    node.leaving_in_s = event.leaving_in_s
+    node.warned = event.warned
     node.leaving_why = event.leaving_why
 
     node.hardware_problem = event.hardware_problem
-    (context.job.unhealthy.add if node.hardware_problem else context.job.unhealthy.discard)(node.name)
+    if node.hardware_problem:
+        context.job.unhealthy.add(node.name)
+    else:
+        context.job.unhealthy.discard(node.name)
     _record_leftovers(context, node, event)
 
-    node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
-    node.labels, node.networks, node.common = event.labels, event.networks, event.common
+    node.address = event.address
+    node.peer_port = event.peer_port
+    node.devices = event.devices
+    node.labels = event.labels
+    node.networks = event.networks
+    node.common = event.common
     node.host = event.host
     node.snapshot = event.snapshot
     node.persisted = event.persisted
@@ -67,22 +81,34 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node.fenced = False
     context.cancel_timers(LEASE + event.node)
 
-    current = context.job.current
-    if current is not None and event.attempt == current.number and event.ranks and current.assignment_of(event.node):
-        current.ranks[event.node] = event.ranks
-    if current is not None and (own := current.assignment_of(event.node)) is not None and own.boot == event.boot:
-        current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
-        current.near_memory_limit.pop(event.node, None)
-        if event.near_memory_limit and event.leaving_in_s is None:
-            current.near_memory_limit[event.node] = event.near_memory_limit
-    if current is not None and event.attempt == current.number and event.unwatched:
-        current.delegated = True
-    if current is not None and event.attempt == current.number and event.restored:
-        current.restored = event.restored
+    _update_attempt(context.job, event)
     record_appended(context.job, event.attempt, event.node, event.appended)
     _record_store_port(context, event)
     _update_completed_step(context.job, node)
     return node
+
+
+def _update_attempt(job: Job, event: NodeHeard) -> None:
+    """Copy what a node's report says about the latest attempt to that attempt's record."""
+    current = job.current
+    if current is None:
+        return
+
+    assignment = current.assignment_of(event.node)
+    if assignment is not None and assignment.boot == event.boot:
+        current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
+        current.near_memory_limit.pop(event.node, None)
+        if event.near_memory_limit and event.leaving_in_s is None:
+            current.near_memory_limit[event.node] = event.near_memory_limit
+
+    if event.attempt != current.number:
+        return
+    if event.ranks and assignment is not None:
+        current.ranks[event.node] = event.ranks
+    if event.unwatched:
+        current.delegated = True
+    if event.restored:
+        current.restored = event.restored
 
 
 def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> None:
@@ -97,20 +123,17 @@ def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> 
             attempt=event.attempt,
             what=list(event.stuck or node.stuck),
         )
-    node.swept, node.stuck = event.swept, event.stuck
+    node.swept = event.swept
+    node.stuck = event.stuck
 
 
 def _record_store_port(context: EventContext, event: NodeHeard) -> None:
     """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
     current = context.job.current
-    assignment = current.assignment_of(event.node) if current is not None else None
-    if (
-        current is None
-        or assignment is None
-        or assignment.node_rank
-        or event.attempt != current.number
-        or not event.master_port
-    ):
+    if current is None or event.attempt != current.number or not event.master_port:
+        return
+    assignment = current.assignment_of(event.node)
+    if assignment is None or assignment.node_rank != 0:
         return
 
     if event.boot == assignment.boot and event.master_port != current.master_port:
@@ -202,12 +225,9 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     """Return the nodes and devices where the job may have live processes, which no other job may use."""
     current = job.current
     in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
-    occupied = current is not None and not job.over and (in_use or not current.down)
-    devices_by_node = (
-        {assignment.node: assignment.devices for assignment in current.assignments}
-        if current is not None and occupied
-        else {}
-    )
+    devices_by_node: dict[str, Devices] = {}
+    if current is not None and not job.over and (in_use or not current.down):
+        devices_by_node = {assignment.node: assignment.devices for assignment in current.assignments}
 
     for node in job.nodes.values():
         alive = node.doing not in DEAD or bool(node.stuck)

@@ -45,8 +45,10 @@ def choose_nodes(
         obstacle = _check_eligibility(node, spec)
         if obstacle:
             why_not.append(f"{node.name} {obstacle}")
+        elif node.hardware_problem:
+            unhealthy.append(node.name)
         else:
-            (unhealthy if node.hardware_problem else good).append(node.name)
+            good.append(node.name)
 
     if len(good) < spec.nodes_min:
         unhealthy.sort(key=lambda name: name not in prefer)

@@ -45,9 +45,9 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
 
     # Do not move again until the job has passed the last move's step, nor twice for one sporadic failure.
     last_move = job.spent.move
-    if last_move is not None and (
-        job.best_step < last_move.step or (not reproducible and last_move.same_as == verdict.same_as)
-    ):
+    if last_move is not None and job.best_step < last_move.step:
+        return None
+    if last_move is not None and not reproducible and last_move.same_as == verdict.same_as:
         return None
     return RankMove(node, incident.number, verdict.same_as, max(step, job.best_step + 1), reproducible)
 

@@ -15,7 +15,7 @@ from zrun.wire.report import MAX_FILES
 
 def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> None:
     """A node's latest list replaces its previous one: at the attempt's end it omits files that did not grow."""
-    record = next((one for one in reversed(job.attempts) if one.number == attempt), None)
+    record = job.find_attempt(attempt)
     if record is not None and (paths or node in record.appended):
         record.appended[node] = tuple(paths)
 
@@ -30,7 +30,7 @@ def reason_not_to_repeat(job: Job) -> str:
 
 def appended_twice(job: Job) -> list[str]:
     """Return the files that several attempts appended to."""
-    counts = Counter(
-        path for attempt in job.attempts for path in {p for paths in attempt.appended.values() for p in paths}
-    )
+    counts: Counter[str] = Counter()
+    for attempt in job.attempts:
+        counts.update({path for paths in attempt.appended.values() for path in paths})
     return sorted(path for path, count in counts.items() if count > 1)[:MAX_FILES]

@@ -220,9 +220,9 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
     """
     step = job.spent.poison_step
     since = job.spent.poison_attempt
-    return (failure.step or 0) > step or any(
-        attempt.number > since and attempt.completed >= step for attempt in job.attempts
-    )
+    if (failure.step or 0) > step:
+        return True
+    return any(attempt.number > since and attempt.completed >= step for attempt in job.attempts)
 
 
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:

@@ -155,7 +155,8 @@ def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None
     current = context.job.current
     if current is None or event.attempt != current.number or current.down:
         return
-    before, current.extended = current.extended, frozenset(event.nodes)
+    before = current.extended
+    current.extended = frozenset(event.nodes)
     for name in sorted(before - current.extended):
         if job.nodes[name].silent:
             handle_node_lost(context, job.nodes[name])
@@ -326,7 +327,9 @@ def update_verdict(context: EventContext) -> None:
     verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
 
     if verdict != incident.verdict:
-        incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
+        incident.verdict = verdict
+        incident.fault = verdict.fault
+        incident.headline = _headline(context.job, verdict)
         context.update_incident(incident)
         if context.job.stage is Stage.SETTLING:
             context.set_reason(incident.headline)
@@ -428,7 +431,10 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
 
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
-    incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict
+    incident.suspicion = False
+    incident.fault = verdict.fault
+    incident.headline = headline
+    incident.verdict = verdict
     incident.failures = list(failures)
     incident.lost_nodes = lost_nodes
     context.update_incident(incident)

@@ -394,7 +394,8 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
     kind = "" if verdict is not None and verdict.paths else f"{fault} "
 
     if limit is None:
-        return Decision(True, f"{prefix}{kind}restarts are unlimited", _backoff(job, attempt, restart, fault), fault)
+        reason = f"{prefix}{kind}restarts are unlimited"
+        return Decision(restart=True, reason=reason, backoff_s=_backoff(job, attempt, restart, fault), charged=fault)
     if used >= limit:
         return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
     if job.spent.restarts >= restart.max_restarts:
@@ -403,7 +404,7 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
     wait = _backoff(job, attempt, restart, fault)
     most = min(limit, used + restart.max_restarts - job.spent.restarts)
     reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
-    return Decision(True, reason, wait, fault)
+    return Decision(restart=True, reason=reason, backoff_s=wait, charged=fault)
 
 
 def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultClass) -> float:

@@ -64,9 +64,8 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
             is that for a job whose memory is gone.
 
     """
-    if job.spec is None or not (
-        job.checkpoints or job.script_save or any(attempt.has_trained for attempt in job.attempts)
-    ):
+    has_work = job.checkpoints or job.script_save or any(attempt.has_trained for attempt in job.attempts)
+    if job.spec is None or not has_work:
         return None
 
     state = find_state(job, snapshot_step)

@@ -87,7 +87,9 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
 
     history: dict[tuple[str, int], list[tuple[int, FailedRead]]] = {key: [] for key in sorted(raised)}
     for earlier in job.incidents:
-        for read in _failed_reads(earlier) if earlier.attempt > job.launched_after else ():
+        if earlier.attempt <= job.launched_after:
+            continue
+        for read in _failed_reads(earlier):
             if (key := (read["source"], read["index"])) in history:
                 history[key].append((earlier.attempt, read))
 

@@ -55,7 +55,8 @@ def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
 
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job = context.job
-    job.script_save, job.script_saved_at = event, context.now
+    job.script_save = event
+    job.script_saved_at = context.now
     job.script_origin = event.save.origin or job.script_origin
     if event.save.step > job.best_saved_step and not event.save.is_export:
         job.best_saved_step = event.save.step

@@ -74,11 +74,9 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
         return False
 
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    world = (
-        sum(assignment.nproc or nproc for assignment in attempt.assignments)
-        if isinstance(nproc, int)
-        else attempt.world
-    )
+    world = attempt.world
+    if isinstance(nproc, int):
+        world = sum(assignment.nproc or nproc for assignment in attempt.assignments)
     alike = [other for other in incident.failures if weigh(other) is weigh(failure)]  # excludes secondary failures
     ranks = {other.rank for other in alike if _end_of(other) == _end_of(failure)}
     return world is not None and len(ranks) >= max(world, attempt.world or 0)  # a script may add ranks
