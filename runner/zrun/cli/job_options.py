@@ -21,8 +21,8 @@ from zrun.spec.syntax.env_file import read_env_files
 
 def job_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the parameters `variables`, `env_files` and `overrides`."""
-    about = "Set an environment variable; K alone copies it from this shell."
-    variables = click.option("-e", "--env", "variables", multiple=True, metavar="K[=V]", help=about)
+    help_text = "Set an environment variable; K alone copies it from this shell."
+    variables = click.option("-e", "--env", "variables", multiple=True, metavar="K[=V]", help=help_text)
     files = env_file_option("Set the variables in this .env file. Values of the job's secrets are not stored.")
     overrides = click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
     return variables(files(overrides(function)))
@@ -63,16 +63,19 @@ class JobInput:
         return JobFileRecord.of(spec, self.text, self.arguments, self.overrides, [*names, *self.from_files])
 
     def for_batch_script(self, spec: JobSpec, zrun: str, flags: Sequence[str] = ()) -> RenderRequest:
-        """A batch script carries all of this but credentials. For those, it reads the .env files again."""
+        """Return the request for a batch script that repeats this launch.
+
+        The script contains the job file and all options, but no credentials. For those, it reads the .env files again.
+        """
         credentials = {
             name
             for name, value in self.from_files.items()
             if name in spec.secret_names or looks_secret(name) or find_secrets((value,))
         }
         carried = {name: value for name, value in self.from_files.items() if name not in credentials}
-        again = forward_options(self.variables, self.env_files if credentials else (), self.overrides)
+        launch_options = forward_options(self.variables, self.env_files if credentials else (), self.overrides)
         file = self.file.absolute()
-        return RenderRequest(spec, file, zrun, (*again, *flags), tuple(self.arguments), (), self.text, carried)
+        return RenderRequest(spec, file, zrun, (*launch_options, *flags), tuple(self.arguments), (), self.text, carried)
 
 
 def load_with_env_files(file: Path, env_files: Sequence[Path], **options: Any) -> JobSpec:

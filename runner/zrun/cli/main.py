@@ -69,6 +69,7 @@ def _starts_job(word: str) -> bool:
         return True
     if os.path.isfile(word):  # noqa: PTH113 - never raises
         return True
+
     program = shutil.which(word, path=os.pathsep.join([*training_folders(), *os.get_exec_path()]))
     is_system_program = program is not None and program.startswith(("/bin/", "/usr/bin/", "/sbin/", "/usr/sbin/"))
     is_typo = is_system_program and bool(difflib.get_close_matches(word, [*COMMANDS, *ALIASES], cutoff=0.8))  # `stat`
@@ -125,6 +126,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code (see zrun.core.errors.Exit)."""
     if problem := support.command_line_problem():
         return _report_error(UsageError(problem))
+    # PYTHONPATH is meant for the training's Python. Start again without letting it shadow zrun's own packages.
     if arguments is None and env.get("PYTHONPATH") and is_installed_apart() and not sys.flags.ignore_environment:
         os.execv(sys.executable, [*own_command("zrun.cli.main"), *sys.argv[1:]])  # noqa: S606 - this command again
     from zrun.launch.supervisor import pid1  # needs POSIX signals

@@ -20,7 +20,7 @@ def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -
     from zrun.client import registry
 
     known = registry.known()
-    words = dict.fromkeys([*(e.job for e in known), *(e.name for e in known)])
+    words = dict.fromkeys([*(entry.job for entry in known), *(entry.name for entry in known)])
     return [word for word in words if word.startswith(begun)]
 
 
@@ -79,11 +79,11 @@ def parse_since(text: str, now: datetime) -> str:
 
 def parse_numbers(text: str, what: str) -> list[int]:
     """`0,2,4-6` -> [0, 2, 4, 5, 6]. Raises UsageError."""
-    found: list[int] = []
+    numbers: list[int] = []
     for part in text.split(","):
         match = re.fullmatch(r"\s*(\d{1,6})(?:-(\d{1,6}))?\s*", part)
-        meant = range(int(match[1]), int(match[2] or match[1]) + 1) if match else ()
-        if not meant:  # includes reversed ranges such as 5-1
+        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else ()
+        if not span:  # includes reversed ranges such as 5-1
             raise UsageError(f"{text!r} is not a list of {what}s", "for example 0,2 or 0-7")
-        found.extend(meant)
-    return found
+        numbers.extend(span)
+    return numbers

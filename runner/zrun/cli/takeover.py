@@ -1,7 +1,10 @@
-"""The takeover process: runs one launch of a user's command as a job. A launcher's stand-in starts it.
+"""The takeover process: runs one launch of a user's command as a job.
 
-Run as `python -m zrun.cli.takeover REQUEST`, in the launcher's directory and environment. It removes REQUEST once it
-has accepted the launch. Otherwise the launcher starts the ranks itself. The exit code is that of the job.
+When a command below zrun calls a launcher such as torchrun, a stand-in (worker/command/stand_in.py) writes the launch
+to a file, REQUEST. It then runs `python -m zrun.cli.takeover REQUEST` in the launcher's directory and environment.
+
+This process turns the launch into a job, with the settings of the whole command. It removes REQUEST once it has
+accepted the launch. Otherwise the launcher starts the ranks itself. The exit code is that of the job.
 """
 
 import json
@@ -53,10 +56,12 @@ def main(request_file: Path) -> int:
     launch = replace(launch, words=reveal_words(launch.words, secrets))
     context = replace(context, fields=context.fields | {"secrets": list(secrets)})
     _forget_host(context)
+
     if launch.is_stage:
         descriptors.offer(launch.words)
     if launch.is_single or not launch.handles_signals:
         in_front.pass_on_ignored_signals()
+
     try:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:
@@ -66,6 +71,7 @@ def main(request_file: Path) -> int:
             line = shlex.join(map(redactor.text, launch.words))
             console.say(f"zrun: warning: this launch is not watched ({redactor.shortened(why)}): {line}", "yellow")
         return Exit.WRONG_USE
+
     request_file.unlink()
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
@@ -92,6 +98,7 @@ def _forget_host(context: CommandContext) -> None:
 
 
 def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> None:
+    """End the whole command, because this launch was stopped or preempted."""
     if context.job and code in _STOPS:
         host = Target(context.job, context.name, RunFolder(Path(context.runs, context.job)))
         with suppress(ZrunError), host.client() as client:  # otherwise it ends as preempted
@@ -110,6 +117,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     python_path = ":".join(entry for entry in launch.python_path.split(":") if not entry.endswith(_RANK_PATH))
     if python_path != env.get("PYTHONPATH"):
         command.set("env.PYTHONPATH", python_path)
+
     if launch.is_single:
         options = {}
         program = ["python", *launch.words]
@@ -118,6 +126,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
         options = _launchers_options(_options_from_variables(launch, variables) | dict(pairs), context)
     if "no-python" in options and program[:1] == [launch.python]:
         program[0] = "python"
+
     if "rank-prefix" in context.options or context.fields["secrets"]:
         options["rank-prefix"] = "1"
     options |= {name: context.options[name] for name in (TYPED, NOTIFYING_JOB) if name in context.options}
@@ -156,6 +165,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name].get(key)}
         elif value != defaults[name]:
             merged[name] = value
+
     merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}
     merged["torchrun"]["is_task"] = launch.is_task
     return spec_from_dict(merged)
@@ -172,6 +182,7 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         if part.is_first and part.pass_over():
             return Exit.DONE
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
+
     part.finish(code)
     is_own_status = part.folder is not None and own_status(read_verdict(part.folder))
     code = in_front.finish_host(part.folder, code) if node is None else code

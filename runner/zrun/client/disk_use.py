@@ -1,4 +1,7 @@
-"""What runs keep on disk. Each file may cost a request to an NFS server, so measuring has a time limit."""
+"""Checks what runs still have on disk: which of their checkpoints exist, and how much space they take.
+
+Each file may cost a request to an NFS server, so both have a time limit.
+"""
 
 import os
 import time
@@ -79,7 +82,10 @@ def add_disk_use(rows: list[dict[str, Any]], key: str) -> None:
 
 
 def _measure(root: str, deadline: float) -> tuple[int, bool]:
-    """Walk in the order of names, which begins with the checkpoints. Links are not followed."""
+    """Return the bytes below `root`, and whether all were counted in time.
+
+    The walk is in the order of names, which begins with the checkpoints. Links are not followed.
+    """
     sizes: dict[int, int] = {}
     for folder, folders, files in os.walk(root):
         folders.sort()
@@ -87,6 +93,6 @@ def _measure(root: str, deadline: float) -> tuple[int, bool]:
             if time.monotonic() >= deadline:
                 return sum(sizes.values()), False
             with suppress(OSError):
-                found = os.lstat(f"{folder}/{name}")
-                sizes[found.st_ino] = found.st_blocks * 512
+                stat = os.lstat(f"{folder}/{name}")
+                sizes[stat.st_ino] = stat.st_blocks * 512
     return sum(sizes.values()), bool(sizes)

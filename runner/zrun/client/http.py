@@ -69,15 +69,17 @@ class Client:
         query = urlencode({key: _to_text(value) for key, value in (params or {}).items() if value is not None})
         target = f"{path}?{query}" if query else path
         content = None if body is None else json.dumps(body)  # ASCII: environment values may not be valid UTF-8
-        sent = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        sent |= {} if body is None else {"content-type": "application/json"}
-        sent |= headers or {}
+        all_headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        all_headers |= {} if body is None else {"content-type": "application/json"}
+        all_headers |= headers or {}
+
         try:
-            answer = self._send_with_failover(lambda: self._http.request(method, target, sent, content))
+            answer = self._send_with_failover(lambda: self._http.request(method, target, all_headers, content))
         except TimeoutError as error:
             raise UnreachableError(f"the request to the coordinator at {self.address} timed out") from error
         except TransportError as error:
             raise UnreachableError(f"no coordinator answers at {self.address} ({error})") from error
+
         if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
             return json.loads(answer.text) if "json" in answer.headers.get("content-type", "") else answer.text
         raise self._to_exception(answer)
@@ -143,12 +145,12 @@ class Client:
 
     def jobs(self) -> list[dict[str, Any]]:
         """Return all jobs, newest first."""
-        found: list[dict[str, Any]] = self.call("GET", "/api/jobs")["jobs"]
-        return found
+        jobs: list[dict[str, Any]] = self.call("GET", "/api/jobs")["jobs"]
+        return jobs
 
     def status(self, job: str) -> dict[str, Any]:
-        found: dict[str, Any] = self.call("GET", f"/api/jobs/{quote(job, safe='')}")
-        return found
+        status: dict[str, Any] = self.call("GET", f"/api/jobs/{quote(job, safe='')}")
+        return status
 
     def read(self, job: str, what: str, **params: Any) -> Any:
         """GET a resource of a job: logs, incidents, stacks, checkpoints, events or batches."""
@@ -163,8 +165,8 @@ class Client:
         return self.call("POST", f"/api/jobs/{quote(job, safe='')}/{what}", body=body or {}, headers=headers)
 
     def submit(self, body: dict[str, Any]) -> dict[str, Any]:
-        found: dict[str, Any] = self.call("POST", "/api/jobs", body=body)
-        return found
+        response: dict[str, Any] = self.call("POST", "/api/jobs", body=body)
+        return response
 
 
 def _try(request: Callable[[], Response]) -> _Outcome:

@@ -130,14 +130,19 @@ class Job:
                 f"{self.id} cannot save on request: it is not in a training loop whose state zrun saves",
                 "use Session or a framework integration; see docs/reference/checkpoints.md",
             )
+
         with self._target.client() as client:
             client.send_command(self.id, "save")
         for status in self._poll(timeout, "saved"):
-            if saved := [one["step"] for one in _added(before, status, "checkpoints") if one["tier"] != "memory"]:
+            if saved := [save["step"] for save in _added(before, status, "checkpoints") if save["tier"] != "memory"]:
                 return int(max(saved))
-            own = status.raw.get("script_checkpoint")
-            if own and own != before.raw.get("script_checkpoint") and own["step"] >= before.step:
-                return int(own["step"])
+            script_save = status.raw.get("script_checkpoint")
+            if (
+                script_save
+                and script_save != before.raw.get("script_checkpoint")
+                and script_save["step"] >= before.step
+            ):
+                return int(script_save["step"])
             if failed := _added(before, status, "save_failures"):
                 raise CheckpointError(f"the save of step {failed[-1]['step']} failed: {failed[-1]['error']}")
             if status.finished or status.attempt > before.attempt or _is_queued(status):
@@ -173,11 +178,13 @@ class Job:
                 status = None
             if status is not None:
                 yield status
+
             if (status and status.live) or target.coordinator or (target.folder and is_supervised(target.folder)):
                 gone_at = now + _REPLACED_WITHIN_S
             elif now > gone_at:
                 cause = target.crash_loop() or "its coordinator is not running"
                 raise ZrunError(f"{self.id} was interrupted: {cause}", target.resume_hint())
+
             if timeout is not None and now - began >= timeout:
                 error = WaitTimeoutError(f"{self.id} has not {goal} ({status.state if status else 'not reachable'})")
                 error.status = status
@@ -186,13 +193,14 @@ class Job:
 
 
 def _is_queued(status: Status) -> bool:
+    """Whether the job waits for Slurm, as opposed to running where it cannot be reached."""
     return "slurm_job" in status.raw and not status.raw["condition"]
 
 
 def _added(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
     """Return the new saves under `key`, except those of earlier steps that were still being written."""
     old = before.raw.get(key, [])
-    return [one for one in after.raw.get(key, []) if one not in old and (one["step"] or 0) >= before.step - 1]
+    return [save for save in after.raw.get(key, []) if save not in old and (save["step"] or 0) >= before.step - 1]
 
 
 def final_code(verdict: StatusView) -> int:

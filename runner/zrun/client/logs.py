@@ -27,15 +27,17 @@ def read_logs(
     if target.folder is None:
         yield from _from_coordinator(target, wanted, attempt, tail, first_error, follow)
         return
+
     chosen = _choose_attempts(target.folder, attempt)
-    only = _number(attempt)
+    only_attempt = _number(attempt)
     if not follow:
         _check_ranks(target.folder, chosen, wanted)
-    follower = Follower(target.folder, wanted, chosen, newer=only is None) if follow else None
+    follower = Follower(target.folder, wanted, chosen, newer=only_attempt is None) if follow else None
+
     if first_error:
         faults = _faults(target, chosen)
-        named = {(attempt, one["rank"]) for attempt, one in faults if one["rank"] is not None}
-        lines: Iterable[Line] = merge.first_error(target.folder, chosen, named, wanted)
+        failed_ranks = {(attempt, incident["rank"]) for attempt, incident in faults if incident["rank"] is not None}
+        lines: Iterable[Line] = merge.first_error(target.folder, chosen, failed_ranks, wanted)
         if not lines and faults and faults[0][1]["headline"]:
             cause = "".join(filter(str.isprintable, faults[0][1]["headline"]))
             stdio.say(f"zrun: no matching error was logged; attempt {faults[0][0]} ended because of {cause}")
@@ -43,9 +45,10 @@ def read_logs(
             _report_no_error(target.folder, chosen)
     else:
         lines = merge.last_lines(target.folder, chosen, wanted, tail or None, follower)
+
     yield from lines
     if follower is not None:
-        yield from _follow(target, follower.new, _POLL_S, only)
+        yield from _follow(target, follower.new, _POLL_S, only_attempt)
 
 
 def _choose_attempts(folder: RunFolder, attempt: str | None) -> list[int]:
@@ -64,10 +67,12 @@ def _number(attempt: str | None) -> int | None:
 
 def _check_ranks(folder: RunFolder, attempts: list[int], wanted: Filter) -> None:
     """Raise NotFoundError if logs exist, but none from the requested ranks."""
-    there = sorted({rank for attempt in attempts for rank in files.ranks(folder, attempt)})
-    if there and wanted.ranks is not None and not wanted.ranks & set(there):
+    logged_ranks = sorted({rank for attempt in attempts for rank in files.ranks(folder, attempt)})
+    if logged_ranks and wanted.ranks is not None and not wanted.ranks & set(logged_ranks):
         asked = ", ".join(map(str, sorted(wanted.ranks)[:8]))
-        named = ", ".join(map(str, there)) if len(there) <= 16 else f"{there[0]}-{there[-1]}"
+        named = (
+            ", ".join(map(str, logged_ranks)) if len(logged_ranks) <= 16 else f"{logged_ranks[0]}-{logged_ranks[-1]}"
+        )
         raise NotFoundError(f"there are no logs of rank {asked}", f"ranks with logs: {named}")
 
 
@@ -82,25 +87,28 @@ def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
 
 def _faults(target: Target, attempts: list[int]) -> list[tuple[int, IncidentSummary]]:
     """Return each of these attempts that an incident ended, with that incident."""
-    faults = [one for one in target.status()["incidents"] if not one["suspicion"]]
-    return [(attempt, one) for attempt in attempts for one in faults if one["attempt"] in {0, attempt}]
+    faults = [incident for incident in target.status()["incidents"] if not incident["suspicion"]]
+    return [(attempt, incident) for attempt in attempts for incident in faults if incident["attempt"] in {0, attempt}]
 
 
-def _follow(target: Target, new: Callable[[], list[Line]], turn_s: float, only: int | None) -> Iterator[Line]:
+def _follow(
+    target: Target, read_new: Callable[[], list[Line]], poll_s: float, only_attempt: int | None
+) -> Iterator[Line]:
     """Yield new lines until the job, or attempt `only`, has finished and its logs are drained."""
-    asked = 0.0
+    checked_at = 0.0
     over = False
     while True:
         now = time.monotonic()
-        if now - asked >= 1.0:
-            asked = now
-            over = is_over(target) if only is None else is_over(target, only)
-        came = new()
-        yield from came
-        if over and not came:
+        if now - checked_at >= 1.0:
+            checked_at = now
+            over = is_over(target) if only_attempt is None else is_over(target, only_attempt)
+
+        lines = read_new()
+        yield from lines
+        if over and not lines:
             return
-        if not came:
-            time.sleep(turn_s)
+        if not lines:
+            time.sleep(poll_s)
 
 
 def is_over(target: Target, attempt: int | None = None) -> bool:
@@ -110,8 +118,8 @@ def is_over(target: Target, attempt: int | None = None) -> bool:
     except UnreachableError:
         return False
     ended = attempt is not None and any(
-        one["attempt"] > attempt or (one["attempt"] == attempt and one["ended_at_s"] is not None)
-        for one in status["attempts"]
+        entry["attempt"] > attempt or (entry["attempt"] == attempt and entry["ended_at_s"] is not None)
+        for entry in status["attempts"]
     )
     return ended or status["state"] in FINAL or not status["live"]
 
@@ -120,7 +128,7 @@ def _from_coordinator(
     target: Target, wanted: Filter, attempt: str | None, tail: int, first_error: bool, follow: bool
 ) -> Iterator[Line]:
     """Read logs through the coordinator when the run directory is not on this machine."""
-    asked = {
+    filters = {
         "node": wanted.node,
         "level": wanted.level,
         "since": wanted.oldest or None,
@@ -128,12 +136,12 @@ def _from_coordinator(
         "rank": ",".join(map(str, sorted(wanted.ranks))) if wanted.ranks else None,
         "grep": wanted.grep.pattern if wanted.grep else None,
     }
-    only = _number(attempt)
+    only_attempt = _number(attempt)
     with target.client(timeout_s=30.0) as client:
         answer = client.read(
             target.job,
             "logs",
-            **asked,
+            **filters,
             attempt=None if attempt == "all" else attempt,
             tail=min(tail or MAX_REMOTE_LINES, MAX_REMOTE_LINES),
             first_error="true" if first_error else None,
@@ -147,11 +155,11 @@ def _from_coordinator(
         def new() -> list[Line]:
             nonlocal cursor
             try:
-                more = client.read(target.job, "logs", **asked, after=cursor)
+                page = client.read(target.job, "logs", **filters, after=cursor)
             except UnreachableError:  # the cursor stays valid across a coordinator restart
                 return []
-            cursor = more["cursor"]
-            lines: list[Line] = more["lines"]
-            return [line for line in lines if only is None or line.get("attempt", only) == only]
+            cursor = page["cursor"]
+            lines: list[Line] = page["lines"]
+            return [line for line in lines if only_attempt is None or line.get("attempt", only_attempt) == only_attempt]
 
-        yield from _follow(target, new, _REMOTE_POLL_S, only)
+        yield from _follow(target, new, _REMOTE_POLL_S, only_attempt)

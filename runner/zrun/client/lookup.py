@@ -104,13 +104,16 @@ class Target:
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
         if spec["observe"] and not verdict["checkpoints"]:
             return OBSERVED
+
         if spec["torchrun"]:
             nodes = spec["nodes_max"]
-            by_itself = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
+            resumes_unasked = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
             point = verdict["resume_point"]
-            if by_itself and point is not None and point["source"] == ResumeKind.START:
+            if resumes_unasked and point is not None and point["source"] == ResumeKind.START:
                 return f"{same_command(nodes)}; the job will {point['text']}"
-            return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
+            return (
+                repeat_command(None, nodes) if resumes_unasked else f"to resume it, {repeat_command(self.job, nodes)}"
+            )
         if standing is not None and standing.record["submission"] is None:
             return f"to resume it, {repeat_batch_script(self.job)}"
         return f"resume it with `zrun resume {self.job}`"
@@ -158,35 +161,40 @@ class Target:
         return status
 
     def _own_status(self) -> dict[str, Any]:
-        written = self.verdict_json()
-        if written.get("state") in FINAL:
-            return {**written, "live": False}
+        """Return the status without asking Slurm: the final verdict, the coordinator's answer, or the last known."""
+        verdict = self.verdict_json()
+        if verdict.get("state") in FINAL:
+            return {**verdict, "live": False}
         try:
             with self.client() as client:
                 return {**client.status(self.job), "live": True}
         except UnreachableError:
-            if self.coordinator and not written:
+            if self.coordinator and not verdict:
                 raise
         return self._stored_status()
 
     def _stored_status(self) -> dict[str, Any]:
-        written = self.verdict_json()
-        if written.get("state") in FINAL:
-            return {**written, "live": False}
+        verdict = self.verdict_json()
+        if verdict.get("state") in FINAL:
+            return {**verdict, "live": False}
         pending = {"job": self.job, "name": self.name, "state": "PENDING", "attempts": [], "incidents": []}
-        return {**(written or pending), **self._explain_silence(written), "live": False}
+        return {**(verdict or pending), **self._explain_silence(verdict), "live": False}
 
-    def _explain_silence(self, written: dict[str, Any]) -> dict[str, str]:
-        """`state` stays the last known one, which would pass for the present. `condition` is shown in its place."""
+    def _explain_silence(self, verdict: dict[str, Any]) -> dict[str, str]:
+        """Return the fields that say why no coordinator answers for an unfinished job.
+
+        `state` stays the last known one, which would pass for the present. `condition` is shown in its place.
+        """
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
-            found = {"condition": "UNKNOWN" if written else "PENDING"}
+            changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
             why += f" ({elsewhere})" if (elsewhere := self._elsewhere()) else ""
         else:
-            found = {"condition": INTERRUPTED, "hint": self.resume_hint()}
+            changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}
             why = "interrupted: no coordinator is alive"
-        last = f"{why}; last known: {written.get('reason') or written.get('state')}" if written else ""
-        return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
+
+        last = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
+        return changes | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
 
 
 def repeat_batch_script(job: str) -> str:
@@ -200,7 +208,9 @@ def as_shown(status: StatusView) -> StatusView:
     shown["state"] = status["condition"] or status["state"]
     if status["condition"] == INTERRUPTED:
         shown["nodes"] = []
-        shown["attempts"] = [{**one, "outcome": one["outcome"] or "interrupted"} for one in status["attempts"]]
+        shown["attempts"] = [
+            {**attempt, "outcome": attempt["outcome"] or "interrupted"} for attempt in status["attempts"]
+        ]
         shown["reason"] = status["reason"].removeprefix("interrupted: ")
     return shown
 
@@ -278,13 +288,17 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
     address = coordinator or env.get(env.COORDINATOR)
     if address:
         with connect(address) as client:
-            runs = [(str(j["job"]), str(j["name"]), str(j.get("run_dir") or ""), address) for j in client.jobs()]
+            runs = [
+                (str(listed["job"]), str(listed["name"]), str(listed.get("run_dir") or ""), address)
+                for listed in client.jobs()
+            ]
     else:
         entries = registry.known()
         if (launch := _find_last_launch(job, entries)) is not None:
             raise EndedCommandError(launch)
         runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
         job = _find_by_slurm_job(job, entries) or job
+
     chosen = choose(job, [run[:2] for run in runs])
     return locate(*next(run for run in runs if run[0] == chosen))
 
@@ -336,15 +350,17 @@ def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
         if not candidates:
             raise NotFoundError("no jobs found", "start one by putting `zrun` in front of your training command")
         return candidates[0][0]
-    if exact := [found for found, _ in candidates if found == job] or [
-        found for found, name in candidates if name == job
+
+    if exact := [job_id for job_id, _ in candidates if job_id == job] or [
+        job_id for job_id, name in candidates if name == job
     ]:
         return exact[0]
-    begins = [found for found, _ in candidates if found.startswith(job)]
-    if len(begins) > 1:
+
+    prefixed = [job_id for job_id, _ in candidates if job_id.startswith(job)]
+    if len(prefixed) > 1:
         raise UsageError(
-            f"{job!r} matches {len(begins)} jobs: {', '.join(begins[:5])}", "use a longer prefix of the job id"
+            f"{job!r} matches {len(prefixed)} jobs: {', '.join(prefixed[:5])}", "use a longer prefix of the job id"
         )
-    if not begins:
+    if not prefixed:
         raise NotFoundError(f"job {job!r} not found", "list jobs with `zrun ls`")
-    return begins[0]
+    return prefixed[0]

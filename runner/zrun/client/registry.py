@@ -93,6 +93,7 @@ def _append(path: Path, line: bytes) -> bool:
         if not path.exists() or path.stat().st_ino != os.fstat(handle).st_ino:
             return False
         file.write(line)
+        # A line has about 150 bytes.
         if file.tell() > _LONGEST * 150:
             _compact(path)
         return True
@@ -106,20 +107,20 @@ def _compact(path: Path) -> None:
 
 def known() -> list[RunEntry]:
     """Return the runs that are remote or whose directory still exists, newest first, without duplicates."""
-    found: dict[str, RunEntry] = {}
+    entries: dict[str, RunEntry] = {}
     for line in reversed(read_or_empty(registry_path()).splitlines()):
         try:
-            value = json.loads(line)
+            fields = json.loads(line)
             entry = RunEntry(
-                str(value["job"]),
-                str(value["name"]),
-                str(value["dir"]),
-                float(value["started"]),
-                str(value.get("coordinator", "")),
-                str(value.get("host", "")),
+                str(fields["job"]),
+                str(fields["name"]),
+                str(fields["dir"]),
+                float(fields["started"]),
+                str(fields.get("coordinator", "")),
+                str(fields.get("host", "")),
             )
         except (ValueError, KeyError, TypeError, AttributeError):
             continue  # a line truncated by a crash
-        if entry.job not in found and (entry.coordinator or entry.folder.is_dir()):
-            found[entry.job] = entry
-    return list(found.values())
+        if entry.job not in entries and (entry.coordinator or entry.folder.is_dir()):
+            entries[entry.job] = entry
+    return list(entries.values())

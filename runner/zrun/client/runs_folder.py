@@ -19,11 +19,14 @@ def sharing_notice(runs: Path) -> str:
     """Return a notice if other programs keep entries in `runs`, the first time only."""
     marker = state_folder() / "shared-folders" / _key(runs)
     try:
-        other = next(one.name for one in runs.iterdir() if one.name[0] != "." and not JOB_ID.fullmatch(one.name))
+        other = next(
+            entry.name for entry in runs.iterdir() if entry.name[0] != "." and not JOB_ID.fullmatch(entry.name)
+        )
         if marker.exists():
             return ""
     except (OSError, StopIteration):
         return ""
+
     with contextlib.suppress(OSError):  # at worst the notice is repeated
         marker.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         marker.touch(mode=0o600)
@@ -34,11 +37,12 @@ def sharing_notice(runs: Path) -> str:
 
 
 def _can_create_in(folder: Path) -> bool:
-    existing = next(one for one in (folder, *folder.parents) if os.path.lexists(one))
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
     return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)  # noqa: PTH112 - never raises
 
 
 def _key(runs: Path) -> str:
+    """Return a file name that stands for this project: its name, and a digest of its path."""
     import hashlib  # only now, so that a supervisor does not load OpenSSL
 
     return f"{runs.parent.name[:64]}-{hashlib.sha256(os.fsencode(runs)).hexdigest()[:8]}"

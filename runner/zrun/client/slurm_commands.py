@@ -71,14 +71,14 @@ def cluster_name(timeout_s: float) -> str:
 
 def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[str, str]:
     """Return the fields of a job, or of the task ARRAY_TASK. There are none if Slurm does not answer."""
-    where = [f"--clusters={cluster}"] if cluster else []
-    done = run("scontrol", *where, "--oneliner", "show", "job", job, timeout_s=timeout_s)
-    if FORGOTTEN in done.stderr or f"Job {job} not found" in (done.stdout + done.stderr).splitlines():
+    cluster_option = [f"--clusters={cluster}"] if cluster else []
+    process = run("scontrol", *cluster_option, "--oneliner", "show", "job", job, timeout_s=timeout_s)
+    if FORGOTTEN in process.stderr or f"Job {job} not found" in (process.stdout + process.stderr).splitlines():
         return {"JobState": FORGOTTEN}
 
     # The id of one array task also lists the other tasks. A later duplicate of a field is text from a comment.
     beginning = "JobId=" if "_" in job else f"JobId={job} "
-    line = next((line for line in done.stdout.splitlines() if line.startswith(beginning)), "")
+    line = next((line for line in process.stdout.splitlines() if line.startswith(beginning)), "")
     facts = dict(reversed(re.findall(r"(\w+)=(\S*)", line)))
     if log := re.search(r" StdOut=(.*?)\s*(?: \w+=|$)", line):  # a path may have spaces
         facts["StdOut"] = log[1]
@@ -92,8 +92,8 @@ def origin_of(facts: Mapping[str, str]) -> str:
 
 def cancel(job: str, cluster: str = "") -> str:
     """Cancel a job. Return an error message, or "" on success."""
-    where = [f"--clusters={cluster}"] if cluster else []
-    done = run("scancel", *where, job)
-    if not done.returncode or FORGOTTEN in done.stderr:
+    cluster_option = [f"--clusters={cluster}"] if cluster else []
+    process = run("scancel", *cluster_option, job)
+    if not process.returncode or FORGOTTEN in process.stderr:
         return ""
-    return done.stderr.strip() or f"scancel exited with {done.returncode}"
+    return process.stderr.strip() or f"scancel exited with {process.returncode}"

@@ -77,6 +77,7 @@ class Queue:
         if not facts:
             self._silent_until[record["cluster"]] = time.monotonic() + QUERY_S[0]
         elif record["origin"] not in {"", slurm_commands.origin_of(facts)}:
+            # Another job has got that id since.
             return {"JobState": FORGOTTEN}
         return facts
 
@@ -133,6 +134,7 @@ def find_whole_job(folder: RunFolder) -> RunFolder:
 
 
 def _has_slurm_a_say(folder: RunFolder, standing: Standing) -> bool:
+    """Whether the Slurm job could still change what becomes of the run, so that Slurm has to be asked."""
     if is_inside(standing.record):  # the batch script decides by the run's own state
         return False
     if not standing.has_begun:
@@ -143,6 +145,7 @@ def _has_slurm_a_say(folder: RunFolder, standing: Standing) -> bool:
 
 
 def _outlives_failure(folder: RunFolder, standing: Standing) -> bool:
+    """Whether the batch script goes on after this run's failure: with another run, or without a faulty node."""
     if standing.run_state != JobState.FAILED:
         return False
     return bool(other_runs.read_match(folder)) or last_incident(read_verdict(folder))["class"] == "hardware"

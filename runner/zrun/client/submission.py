@@ -55,6 +55,7 @@ def submit(
 
     if isinstance(args, str):
         raise UsageError("args must be a list of strings", 'for example ["--lr", "1e-4"]')
+
     project = Path.cwd() if isinstance(file, Mapping) else Path(file).absolute().parent
     runs = Path(run_dir).absolute() if run_dir else default_runs_folder(project)
     path = _write_job_file(file, runs) if isinstance(file, Mapping) else Path(file).absolute()
@@ -68,18 +69,21 @@ def submit(
         *(["--json"] if on == "slurm" else []),  # otherwise it prints the id of the Slurm job
         *([f"--coordinator={coordinator}"] if coordinator else []),
     ]
+
     command = [*own_command("zrun.cli.main"), "launch", "--detach", *options, str(path)]
-    result = subprocess.run(
+    process = subprocess.run(
         [*command, "--", *args], stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
     )
-    job = result.stdout.strip()
+    job = process.stdout.strip()
     if isinstance(file, Mapping):
         path.unlink()
-    if result.returncode or not job:
-        raise _ERRORS.get(result.returncode, ZrunError)(result.stderr.strip().removeprefix("zrun: "))
-    for line in result.stderr.splitlines():
+
+    if process.returncode or not job:
+        raise _ERRORS.get(process.returncode, ZrunError)(process.stderr.strip().removeprefix("zrun: "))
+    for line in process.stderr.splitlines():
         if line.startswith("zrun: warning:"):
             print(line, file=sys.stderr)
+
     if on == "slurm":
         job = json.loads(job)["job"]
     if coordinator and not slurm_record.read(RunFolder(runs / job)):
@@ -95,14 +99,15 @@ def _write_job_file(fields: Mapping[str, Any], runs: Path) -> Path:
         relative = isinstance(place, os.PathLike) or (isinstance(place, str) and not re.match(r"[~$]|\w+://", place))
         return str(Path(place).absolute()) if relative and place not in ("auto", "never") else place
 
-    written = {**fields, "workdir": absolute(fields.get("workdir", "."))}
-    if "checkpoint.resume" in written:
-        written["checkpoint.resume"] = absolute(written["checkpoint.resume"])
-    if isinstance(block := written.get("checkpoint"), Mapping) and "resume" in block:
-        written["checkpoint"] = {**block, "resume": absolute(block["resume"])}
+    job_fields = {**fields, "workdir": absolute(fields.get("workdir", "."))}
+    if "checkpoint.resume" in job_fields:
+        job_fields["checkpoint.resume"] = absolute(job_fields["checkpoint.resume"])
+    if isinstance(block := job_fields.get("checkpoint"), Mapping) and "resume" in block:
+        job_fields["checkpoint"] = {**block, "resume": absolute(block["resume"])}
+
     path = runs / ".submitted" / f"{os.urandom(8).hex()}.yaml"
     try:
-        text = json.dumps(written, indent=1, ensure_ascii=False, default=_to_json)
+        text = json.dumps(job_fields, indent=1, ensure_ascii=False, default=_to_json)
         make_unversioned_folder(path.parent)
         write_text(path, text)
     except (TypeError, ValueError, OSError) as error:

@@ -71,14 +71,18 @@ class _PlainHttp:
             if isinstance(error, OSError | HTTPException) and not isinstance(error, TimeoutError):
                 raise TransportError(str(error)) from error
             raise
+
         self._idle.append(connection)
-        return Response(answer.status, answer.reason, {k.lower(): v for k, v in answer.getheaders()}, text)
+        return Response(
+            answer.status, answer.reason, {name.lower(): value for name, value in answer.getheaders()}, text
+        )
 
     def close(self) -> None:
         while self._idle:
             self._idle.pop().close()
 
     def _take_connection(self) -> HTTPConnection:
+        """Return an idle connection that is still open, or a new one. Raises NotSentError."""
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -87,6 +91,7 @@ class _PlainHttp:
             if connection.sock is not None and not _is_closed_by_peer(connection.sock):
                 return connection
             connection.close()
+
         try:
             connection = HTTPConnection(self._host, self._url.port or 80, timeout=self._timeout_s)
             connection.connect()

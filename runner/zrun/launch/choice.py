@@ -7,6 +7,9 @@ A job file, or a command with `--name`, continues the unfinished run that has it
 of its training. Any other command continues, in order: the run that Slurm requeued, the run that `--resume` asks for,
 and its own last run if that is unfinished and unedited.
 A run that only resembles the command is named in a message, with the option that would continue it.
+
+Each `_choose_*` function handles one way of asking. The `_resume_*` and `_explain_*` functions build the result, for a
+run that continues and for a new one.
 """
 
 from collections.abc import Sequence
@@ -22,6 +25,7 @@ from zrun.core.states import FINAL, JobState
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
 _ENDED_FOR_GOOD: Final = FINAL - {JobState.PREEMPTED}
+"""A run in one of these states continues only on request, or after a requeue."""
 _MOST_NAMED: Final = 5
 
 
@@ -64,6 +68,7 @@ class LaunchRequest:
 
     @property
     def submits(self) -> bool:
+        """Whether the launch is about to submit a Slurm job, and so runs outside an allocation."""
         return self.slurm is not None and not self.slurm.id
 
 
@@ -90,6 +95,7 @@ class Match:
 
     @property
     def distance(self) -> int:
+        """The number of variables and arguments that differ."""
         return len(self.changed) + self.other_arguments
 
     @property
@@ -223,16 +229,16 @@ def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunCh
 def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     if request.resume:
         return _choose_by_id(request, runs, request.resume)
-    of_task = runs_of_task(request.slurm, runs)
+    task_runs = runs_of_task(request.slurm, runs)
     if request.source is Source.COMMAND:
-        return _choose_by_command(request, of_task)
+        return _choose_by_command(request, task_runs)
 
-    choice = _choose_by_name(request, of_task if request.slurm else runs)
-    if choice.folder is not None or request.resume is None or not of_task:
+    choice = _choose_by_name(request, task_runs if request.slurm else runs)
+    if choice.folder is not None or request.resume is None or not task_runs:
         return choice
-    if run := last_of_training(of_task):
+    if run := last_of_training(task_runs):
         return _resume_on_request(request, run)
-    return _choose_on_request(request, [], of_task)
+    return _choose_on_request(request, [], task_runs)
 
 
 def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
@@ -249,6 +255,7 @@ def is_unfinished(run: PastRun) -> bool:
 
 
 def describe_changes(run: PastRun) -> str:
+    """Return the warning for a launch that continues a run with other arguments."""
     changes = f"this launch differs from the last one of {run.job}: {run.differences}"
     if run.state in {"", JobState.PENDING} and run.saved_work is SavedWork.NONE:
         return changes  # a run that has begun may have a checkpoint that zrun does not know
@@ -272,9 +279,10 @@ def describe_resume(saved: SavedWork, note: str = "") -> str:
 
 
 def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
+    """Choose for a job file or a named command: the requeued run, or else the last run of this training."""
     slurm = request.slurm
-    of_allocation = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
-    if slurm and (requeued := _find_requeued_by_name(slurm, of_allocation)):
+    allocation_runs = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
+    if slurm and (requeued := _find_requeued_by_name(slurm, allocation_runs)):
         return _resume_requeued(requeued, slurm)
     if request.fresh:
         return _NEW
@@ -283,7 +291,7 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
     if with_key and not last_of_training(runs):  # the key says that this is the same launch
         return _choose_on_cluster(request, with_key[0])
 
-    newest = last_of_training(of_allocation) or last_of_training(runs)
+    newest = last_of_training(allocation_runs) or last_of_training(runs)
     if newest is None:
         return _explain_other_trainings(runs)
     if request.on_cluster:
@@ -293,9 +301,9 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
 
     job = newest.job
     if newest.state in _ENDED_FOR_GOOD:
-        how = f"`zrun resume {job}`" if request.source is Source.JOB_FILE else f"--resume={job}"
-        more = "" if newest.state == JobState.SUCCEEDED else f"; {how} would continue it"
-        return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}{more}")
+        resume_command = f"`zrun resume {job}`" if request.source is Source.JOB_FILE else f"--resume={job}"
+        advice = "" if newest.state == JobState.SUCCEEDED else f"; {resume_command} would continue it"
+        return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}{advice}")
     if newest.is_live:
         raise UsageError(
             f"{job} is live ({newest.state or 'starting'}) at {newest.address or 'an address not known yet'}",
@@ -305,7 +313,10 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
 
 
 def _choose_held(request: LaunchRequest, run: PastRun, standing: Standing) -> RunChoice:
-    """A Slurm job keeps its run, as it was submitted. Only the same submission may follow it."""
+    """Follow a run that another Slurm job holds, or raise an error.
+
+    That job keeps the run as it was submitted, so only a repetition of the same submission may follow it.
+    """
     job = run.job
     if standing.phase is Phase.UNKNOWN:
         why = f"nothing was submitted, because {job} may still be live ({standing.describe()})"
@@ -323,17 +334,22 @@ def _choose_held(request: LaunchRequest, run: PastRun, standing: Standing) -> Ru
     return RunChoice(run.folder, f"{live}; following it (--fresh submits another)", done=True)
 
 
-def _find_requeued_by_name(slurm: SlurmJob, of_allocation: Sequence[PastRun]) -> PastRun | None:
-    """A requeue runs the same batch script again. That script may hold a sweep, or draw a random tag."""
-    interrupted = [run for run in of_allocation if run.slurm and slurm.requeued_since(run.slurm)]
+def _find_requeued_by_name(slurm: SlurmJob, allocation_runs: Sequence[PastRun]) -> PastRun | None:
+    """Return the run that a requeue of this Slurm job has interrupted, if it is clear which one that is.
+
+    A requeue runs the same batch script again. That script may hold a sweep, so the arguments decide. It may also draw
+    a random tag, so its only run is taken even with other arguments.
+    """
+    interrupted = [run for run in allocation_runs if run.slurm and slurm.requeued_since(run.slurm)]
     if run := last_of_training(interrupted):
         return run
-    if len(of_allocation) == len(interrupted) == 1 and interrupted[0].state != JobState.SUCCEEDED:
+    if len(allocation_runs) == len(interrupted) == 1 and interrupted[0].state != JobState.SUCCEEDED:
         return interrupted[0]
     return None
 
 
 def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
+    """Start a new run, and name an unfinished one that the user may have meant."""
     run = next((run for run in runs if is_unfinished(run) and not run.is_live), None)
     if run is None:
         if held := next((run for run in runs if run.standing is not None), None):
@@ -345,6 +361,7 @@ def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
 
 
 def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
+    """Choose at a standing coordinator, given the newest run of this training there."""
     job = newest.job
     address = request.place
     if newest.is_live and not request.attach:
@@ -354,29 +371,36 @@ def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
             f"{job} is live at {address}, but was launched with another --once key",
             "stop it first, or pass --fresh; following it would ignore this launch's settings",
         )
+
     if newest.state == JobState.PREEMPTED:
         return RunChoice(newest.folder, f"{job} was preempted; resuming it at {address}")
     if newest.is_live or (request.once and newest.once_key == request.once):
         condition = "live" if newest.is_live else newest.state
         return RunChoice(newest.folder, f"{job} is {condition} at {address}; following it", done=True)
-    how = f"`zrun resume {job} --coordinator {address}`"
-    return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}; {how} would continue it")
+    resume_command = f"`zrun resume {job} --coordinator {address}`"
+    return RunChoice(
+        None, f"the last run of {request.name}, {job}, is {newest.state}; {resume_command} would continue it"
+    )
 
 
-def _choose_by_command(request: LaunchRequest, of_task: Sequence[PastRun]) -> RunChoice:
-    earlier = [(run, match) for run in of_task if (match := run.match) is not None]
+def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> RunChoice:
+    """Choose for a command without `--name`, which is recognized by its words and variables."""
+    earlier = [(run, match) for run in task_runs if (match := run.match) is not None]
     if requeued := _choose_requeued(request, earlier):
         return requeued
+
     same = [(run, match) for run, match in earlier if match.is_exact]
     if request.resume is not None:
         similar = [(run, match) for run, match in earlier if not match.other_arguments]
-        return _choose_on_request(request, _unedited_first(same) or similar, of_task)
+        return _choose_on_request(request, _unedited_first(same) or similar, task_runs)
+
     if request.fresh or request.observe or not earlier:
         return _NEW
     if not same:
         return _explain_mismatch(*min(earlier, key=lambda pair: pair[1].distance))
     if live := next((run for run, _ in same if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
+
     run, match = _unedited_first(same)[0]
     if run.state in _ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
@@ -384,6 +408,7 @@ def _choose_by_command(request: LaunchRequest, of_task: Sequence[PastRun]) -> Ru
         return RunChoice(None, message) if can_continue else _NEW
     if match.has_twin:
         return _explain_twin(request, run)
+
     changes = [*(f"{file} was edited" for file in run.edited), *(f"{folder} was deleted" for folder in run.deleted)]
     if run.refusal or changes:
         return _start_over(run, run.refusal or ", ".join(changes[:_MOST_NAMED]))
@@ -391,7 +416,10 @@ def _choose_by_command(request: LaunchRequest, of_task: Sequence[PastRun]) -> Ru
 
 
 def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun, Match]]:
-    """A sweep may rewrite one settings file for each member. Then the run that has read today's content is meant."""
+    """Move the newest run whose files are unedited to the front, unless it has succeeded.
+
+    A sweep may rewrite one settings file for each member. Then the run that has read today's content is meant.
+    """
     if all(run.state == JobState.SUCCEEDED for run, _ in same[1:]):
         return list(same)
     own = next((pair for pair in same if not pair[0].edited), same[0])
@@ -399,20 +427,23 @@ def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun
 
 
 def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
-    """A requeue runs the same batch script again, so an edit or an incidental difference is no obstacle.
+    """Resume this command's run from before a requeue of the Slurm job, if there is one.
 
-    But that script may hold a sweep. A run that fits better, or a second one that fits as well, rules the others out.
+    A requeue runs the same batch script again, so an edit or an incidental difference is no obstacle. But that script
+    may hold a sweep. A run that fits better, or a second one that fits as well, rules the others out.
     """
     slurm = request.slurm
     if slurm is None or not slurm.restarts:
         return None
-    of_job = [(run, match) for run, match in earlier if run.slurm and run.slurm.id == slurm.id]
-    exact = [(run, match) for run, match in of_job if not match.distance]
-    similar = [(run, match) for run, match in of_job if match.is_incidental]
+
+    job_runs = [(run, match) for run, match in earlier if run.slurm and run.slurm.id == slurm.id]
+    exact = [(run, match) for run, match in job_runs if not match.distance]
+    similar = [(run, match) for run, match in job_runs if match.is_incidental]
     unedited = [(run, match) for run, match in exact if not run.edited]
+
     for run, match in unedited or exact or (similar if len(similar) == 1 else []):
-        is_left = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
-        if is_left and not (match.has_twin and request.is_launch):
+        was_interrupted = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
+        if was_interrupted and not (match.has_twin and request.is_launch):
             choice = _resume_requeued(run, slurm)
             if not match.distance:
                 return choice
@@ -439,14 +470,18 @@ def _start_over(run: PastRun, why: str) -> RunChoice:
 
 
 def _choose_on_request(
-    request: LaunchRequest, candidates: Sequence[tuple[PastRun, Match]], of_task: Sequence[PastRun]
+    request: LaunchRequest, candidates: Sequence[tuple[PastRun, Match]], task_runs: Sequence[PastRun]
 ) -> RunChoice:
-    """Without any run to continue, start one, so that `--resume` can stay in a batch script or manifest."""
+    """Choose for `--resume` without an id: the first candidate, unless that is ambiguous.
+
+    Without any run to continue, start one, so that `--resume` can stay in a batch script or manifest.
+    """
     if not candidates:
-        if other := next((run for run in of_task if run.state != JobState.SUCCEEDED), None):
+        if other := next((run for run in task_runs if run.state != JobState.SUCCEEDED), None):
             hint = f"--resume={other.job} continues the newest run of {request.name} with these arguments"
             raise UsageError(f"--resume: this command has no run in {request.place}", hint)
         return RunChoice(None, "--resume: this command has no run yet")
+
     newest, match = candidates[0]
     unfinished = [run.job for run, _ in candidates if run.state != JobState.SUCCEEDED]
     if len(unfinished) > 1 and (match.changed or match.has_twin):
@@ -461,6 +496,7 @@ def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> 
         if request.source is Source.JOB_FILE and slurm and run.slurm and slurm.requeued_since(run.slurm):
             return _resume_requeued(run, slurm)  # the option has stayed in the batch script
         return _resume_on_request(request, run)
+
     hint = "`zrun ls` lists the runs; give the same script, --name and --run-dir as then"
     raise UsageError(f"--resume: {job} is not a run of {request.name} in {request.place}", hint)
 
@@ -473,6 +509,7 @@ def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:
         raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")
+
     if run.state in _ENDED_FOR_GOOD:
         message = f"{job} is {run.state}; {describe_resume(run.saved_work)}"
         return RunChoice(run.folder, message, requeued=run.was_killed_by_slurm)
@@ -481,9 +518,9 @@ def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
 
 def _resume_unfinished(run: PastRun, note: str = "") -> RunChoice:
     """Resume a run that was preempted, or that is neither final nor live."""
-    was = "was preempted" if run.state == JobState.PREEMPTED else "was interrupted"
-    what = describe_resume(run.saved_work, note)
-    return RunChoice(run.folder, f"{run.job} {was}; {what}", requeued=run.was_killed_by_slurm)
+    fate = "was preempted" if run.state == JobState.PREEMPTED else "was interrupted"
+    description = describe_resume(run.saved_work, note)
+    return RunChoice(run.folder, f"{run.job} {fate}; {description}", requeued=run.was_killed_by_slurm)
 
 
 def _resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
@@ -491,5 +528,7 @@ def _resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
     if run.state == JobState.SUCCEEDED:
         return RunChoice(run.folder, f"{run.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
     saved = run.saved_work
-    what = f"resuming {run.job}" if saved is SavedWork.CERTAIN else f"{run.job}: {describe_resume(saved)}"
-    return RunChoice(run.folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {what}", requeued=True)
+    description = f"resuming {run.job}" if saved is SavedWork.CERTAIN else f"{run.job}: {describe_resume(saved)}"
+    return RunChoice(
+        run.folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {description}", requeued=True
+    )

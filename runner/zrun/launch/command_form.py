@@ -1,4 +1,9 @@
-"""Decides how to run what follows `zrun` on the command line."""
+"""Decides how to run what follows `zrun` on the command line.
+
+In `zrun train.py`, zrun replaces torchrun. In `zrun torchrun ... train.py`, it must run the command once and take over
+its launch. With `zrun python train.py`, it cannot know beforehand whether the command will train or launch. These are
+the three forms.
+"""
 
 import os
 from collections.abc import Mapping
@@ -29,20 +34,28 @@ def choose_form(
     options: Mapping[str, str], program: list[str], variables: Mapping[str, str], *, says_run: bool
 ) -> Form:
     """Return the form. After the word `run`, launchers and `python` are translated, as in a job file."""
-    names_kind = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
-    if not program or options.keys() & _FOR_RANKS or names_kind or program[0].endswith((".py", ".yaml", ".yml")):
+    has_torchrun_variables = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
+    if (
+        not program
+        or options.keys() & _FOR_RANKS
+        or has_torchrun_variables
+        or program[0].endswith((".py", ".yaml", ".yml"))
+    ):
         return Form.RANKS
-    result = Translation(list(program), Path.cwd(), variables, once_per_node=True)
+
+    translation = Translation(list(program), Path.cwd(), variables, once_per_node=True)
     try:
-        translate(result)
-        validate_command(result.run)
+        translate(translation)
+        validate_command(translation.run)
     except Wrong:
         is_program = "/" not in program[0] or os.access(program[0], os.X_OK)
         return Form.LAUNCHER if is_program and not says_run else Form.RANKS  # such as `python -c` or `time`
-    is_executed = "launcher" in result.settings
-    if result.names_launcher:
-        is_inside_script = is_executed and Path(result.run[0]).name not in LAUNCHERS
+
+    is_executed = "launcher" in translation.settings
+    if translation.names_launcher:
+        is_inside_script = is_executed and Path(translation.run[0]).name not in LAUNCHERS
         return Form.RANKS if says_run and not is_inside_script else Form.LAUNCHER
-    is_tool = is_executed or Path(result.run[0]).parent.name == "bin"
-    is_given_as_script = result.run == program or says_run
+
+    is_tool = is_executed or Path(translation.run[0]).parent.name == "bin"
+    is_given_as_script = translation.run == program or says_run
     return Form.RANKS if is_given_as_script and not is_tool else Form.COMMAND

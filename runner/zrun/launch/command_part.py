@@ -1,4 +1,12 @@
-"""A launch as a part of the command above it: its name, and whether it resumes, starts over or is passed over."""
+"""Decides what one launch of a command does: it resumes its run, starts over, or is passed over.
+
+A shell script may launch several trainings in turn. If it is preempted in the third and is given again, the first two
+must not train again, and the third must resume. The takeover process (cli/takeover.py) makes a CommandPart for each
+launch to decide that.
+
+The launches of one command share *notes* in its CommandFolder. `note(kind, value)` adds one, and returns those that
+were there before. A launch's *family* is the runs of its name, among which its own earlier runs are.
+"""
 
 import math
 import os
@@ -62,13 +70,16 @@ class CommandPart(RunObserver):
         self._number = len(folder.note("launches"))
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
+
+        # Name the launch after its script, unless that is a temporary file.
         invocation = launch_command.describe(spec, context, folder.started_at())
         is_temporary = invocation.own_words[0].is_written and not invocation.own_words[0].is_place
         self._script = _name_script("launch" if is_temporary else spec.name, context)
         position = folder.note("names", self._script).count(self._script)
         name = self._numbered(position) if "name" in context.options else to_job_name(self._script)
+
         self._family = self._find_family(name, spec)
-        is_only_launch = position == 0 and all(read_spec(one)["name"] == name for one in self._family)
+        is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
         self._command = LaunchCommand(
             Path(context.runs),
             msgspec.structs.replace(spec, name=name),
@@ -77,10 +88,12 @@ class CommandPart(RunObserver):
             fresh="fresh" in context.options,
             say=say,
             described=invocation,
-            names=frozenset({name, *(read_spec(one)["name"] for one in self._family)}),
+            names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
             used=frozenset(Path(record).parent.name for record in folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
         )
+
+        # Find the run that it had last time, and the one that `--resume` gives it.
         self._last = self._find_last() if self.is_first else None
         if self._was_begun_by_this_command():
             options = {name: value for name, value in context.options.items() if name not in _ONLY_ONCE}
@@ -92,6 +105,7 @@ class CommandPart(RunObserver):
     # The launch's name, and its earlier runs
 
     def _numbered(self, position: int) -> str:
+        """Return the name for a launch of this script that follows `position` others: train, train-2, and so on."""
         return to_job_name(f"{self._script}-{position + 1}" if position else self._script)
 
     def _find_family(self, name: str, spec: JobSpec) -> list[RunFolder]:
@@ -99,21 +113,25 @@ class CommandPart(RunObserver):
         if "name" not in self._context.options or spec.nodes_max > 1:
             return runs.find_runs(Path(self._context.runs), name)
         numbered = re.compile(rf"{re.escape(self._numbered(0))}(-\d+)?")
-        return runs.find_runs_where(Path(self._context.runs), lambda one: one == name or bool(numbered.fullmatch(one)))
+        return runs.find_runs_where(
+            Path(self._context.runs), lambda other: other == name or bool(numbered.fullmatch(other))
+        )
 
     def _earlier(self, folder: RunFolder) -> EarlierLaunch | None:
         return finished_launches.find_earlier(folder, self._node, self._command.old_command)
 
     def _find_last(self) -> PastRun | None:
         """Return the newest run of this very launch, if possible one that has read today's settings files."""
-        old = {one.folder: earlier for one in self._command.own_runs() if (earlier := self._earlier(one.folder))}
-        old = {folder: earlier for folder, earlier in old.items() if earlier.record.caller is None}
-        if len({earlier.record.number for earlier in old.values()}) > 1:
-            mark_twins(old)  # format 1 told them apart by their positions
-        own = self._command.own_runs()
-        return next((run for run in own if not run.edited), own[0] if own else None)
+        launches = {run.folder: earlier for run in self._command.own_runs() if (earlier := self._earlier(run.folder))}
+        launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
+        if len({earlier.record.number for earlier in launches.values()}) > 1:
+            mark_twins(launches)  # format 1 told them apart by their positions
+
+        own_runs = self._command.own_runs()
+        return next((run for run in own_runs if not run.edited), own_runs[0] if own_runs else None)
 
     def _was_begun_by_this_command(self) -> bool:
+        """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
         return self._last is not None and self.host is not None and self._last.job in read_launches(self.host)
 
     def _find_asked(self) -> RunFolder | None:
@@ -130,44 +148,51 @@ class CommandPart(RunObserver):
 
     def _find_only_similar(self) -> PastRun | None:
         """Return the run with other variables, unless several have these arguments, as the members of a sweep do."""
-        seen = [self._command.see(folder) for folder in self._family]
-        similar = [run for run in seen if run.match and not run.match.other_arguments]
+        family_runs = [self._command.see(folder) for folder in self._family]
+        similar = [run for run in family_runs if run.match and not run.match.other_arguments]
         return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
 
     def _find_named(self, job: str) -> RunFolder | None:
-        """A run that the user names goes to the launch that it fits better than any other run does."""
+        """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better."""
 
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
+            """Return a sort key, which is lowest for the run that fits best."""
             run = self._command.see(folder)
             earlier = self._earlier(folder)
             is_elsewhere = earlier is None or earlier.record.number != self._number
             return run.match.distance if run.match else math.inf, bool(run.edited), is_elsewhere
 
-        free = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
-        if job not in free or misfit(free[job]) > min(map(misfit, free.values())):
+        unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
+        if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
             return None
-        is_finished = self._command.see(free[job]).state == JobState.SUCCEEDED and "step" not in self._context.options
-        return None if is_finished or self._command_folder.note("resumed") else free[job]
+        is_finished = (
+            self._command.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options
+        )
+        return None if is_finished or self._command_folder.note("resumed") else unused_runs[job]
 
     def _place(self, spec: JobSpec, position: int) -> JobSpec:
         """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share."""
         last = self._last
-        own = self._asked or (last.folder if last and last.match and not last.match.has_twin else None)
-        if own is None and self._command.named and self._family:
-            own = self._family[0]
-        if own is not None:
-            spec = msgspec.structs.replace(spec, name=read_spec(own)["name"])
-        shared = spec.checkpoint.dir.rstrip("/")
-        if not (spec.checkpoint.dir.startswith("/") or "://" in shared):
+        own_run = self._asked or (last.folder if last and last.match and not last.match.has_twin else None)
+        if own_run is None and self._command.named and self._family:
+            own_run = self._family[0]
+        if own_run is not None:
+            spec = msgspec.structs.replace(spec, name=read_spec(own_run)["name"])
+
+        shared_dir = spec.checkpoint.dir.rstrip("/")
+        if not (spec.checkpoint.dir.startswith("/") or "://" in shared_dir):
             return spec
-        place = read_spec(own)["checkpoint"]["dir"] if own else ""
-        if place.rpartition("/")[0] != shared:
+
+        directory = read_spec(own_run)["checkpoint"]["dir"] if own_run else ""
+        if directory.rpartition("/")[0] != shared_dir:
             taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
-            places = (f"{shared}/{self._numbered(number)}" for number in count(position))
-            place = next(
-                one for one in places if one not in taken and one not in self._command_folder.note("dirs", one)
+            candidates = (f"{shared_dir}/{self._numbered(number)}" for number in count(position))
+            directory = next(
+                candidate
+                for candidate in candidates
+                if candidate not in taken and candidate not in self._command_folder.note("dirs", candidate)
             )
-        return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=place))
+        return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
 
     def command(self) -> Command:
         """Return the command that chooses this launch's run."""
@@ -188,10 +213,12 @@ class CommandPart(RunObserver):
         last = self._earlier(run.folder)
         if last is None or not self._continues(last):
             return False
+
         lost = launch_output.lost_results(last.record.results)
         if obstacle := self._find_obstacle(run, last) or self._find_reset(lost):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
+
         last.note_pass()
         self._note_passed(last)
         if lost:
@@ -200,16 +227,19 @@ class CommandPart(RunObserver):
         return True
 
     def _continues(self, last: EarlierLaunch) -> bool:
+        """Whether this command continues the one that made the earlier launch, as opposed to starting over."""
         slurm = self._command.slurm
-        before = runs.read_slurm_job(last.folder)
-        if slurm is not None and before is not None and slurm.requeued_since(before):
+        previous_slurm = runs.read_slurm_job(last.folder)
+        if slurm is not None and previous_slurm is not None and slurm.requeued_since(previous_slurm):
             return True
+
         options = self._context.options
         if "step" in options:  # the command may have succeeded since
             return True
         return "fresh" not in options and last.is_of_unfinished_command(resume_asked="resume" in options)
 
     def _find_obstacle(self, run: PastRun, last: EarlierLaunch) -> str:
+        """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
         changed = self._command.compare(record) if record else None
         if record is None or changed is None or changed.has_moved:
@@ -223,7 +253,10 @@ class CommandPart(RunObserver):
         return last.obstacle()
 
     def _find_reset(self, lost: list[str]) -> str:
-        """A command that truncates a table of results expects each launch to add its row."""
+        """Name a result file that this command has overwritten, as a reason to run the launch again.
+
+        A command that truncates a table of results expects each launch to add its row.
+        """
         for file in lost:
             with suppress(OSError):
                 if Path(file).stat().st_mtime >= self._command_folder.started_at():
@@ -231,6 +264,7 @@ class CommandPart(RunObserver):
         return ""
 
     def is_passed_over(self) -> bool:
+        """On a further node, whether the first has noted a pass that this node has not followed yet."""
         caller = self._command.invocation.caller
         for earlier in filter(None, map(self._earlier, self._family)):
             passes = earlier.count_passes()
@@ -247,15 +281,18 @@ class CommandPart(RunObserver):
     # The record
 
     def uses(self, folder: RunFolder) -> None:
+        """Record this launch in the run that was chosen for it, and in its host."""
         super().uses(folder)
         if self.host is not None:
             with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:
                 launches.write(f"{folder.job}\n")
+
         if (earlier := self._earlier(folder)) is not None:
             if self._command_folder.notes("trained"):
                 self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
             with suppress(OSError):
                 earlier.path.unlink()  # it may be of format 1
+
         self._record(folder).write(launch_record.locate(folder, self._node))
         self._open(launch_record.locate(folder, self._node))
 
@@ -265,13 +302,16 @@ class CommandPart(RunObserver):
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 
     def _open(self, path: Path) -> None:
+        """Make a launch record this command's, so that it gets this command's exit status in place of the last."""
         with suppress(OSError):
             path.with_suffix(".status").unlink()
         self._command_folder.note("records", str(path))
 
     def finish(self, code: int) -> None:
+        """After a success, record the files that the launch has left. A later command needs them to pass it over."""
         if code or self.folder is None or not self.is_first:
             return
+
         saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]
         results = launch_output.describe_results(self.folder)
         record = msgspec.structs.replace(self._record(self.folder), saved=saved, results=results)
@@ -281,6 +321,7 @@ class CommandPart(RunObserver):
 
 
 def _name_script(script: str, context: CommandContext) -> str:
+    """Prefix the script's name with that of the command, if the command is a job or has a `--name`."""
     if context.job or "name" in context.options:
         return f"{context.name}-{'ranks' if script == context.name else script}"
     return script

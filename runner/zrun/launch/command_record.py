@@ -1,4 +1,8 @@
-"""command.json: the command that has launched a run last. identity/ has the rule by which it is recognized."""
+"""command.json: the command that has launched a run last.
+
+The next command compares itself with this record, by the rule in identity/, to find the run that it continues. A copy
+lies in an external `checkpoint.dir`, so that the run is found even if its own directory is gone.
+"""
 
 import time
 from contextlib import suppress
@@ -20,7 +24,7 @@ FILE: Final = "command.json"
 
 
 class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """It holds digests, because values may be secret.
+    """A command, stored as digests, because its values may be secret.
 
     Attributes:
         identity: Hidden with the run's id. None in the records of releases up to 0.4.0.
@@ -62,12 +66,15 @@ def changed_variables(folder: RunFolder, spec: JobSpec) -> list[str]:
     record = read(folder.root)
     if record is None or record.identity is None:
         return []
-    now = Invocation.of(spec, env.snapshot(), time.time()).identity.hidden(folder.job)
-    return list(now.changed_variables(record.identity))
+    identity = Invocation.of(spec, env.snapshot(), time.time()).identity.hidden(folder.job)
+    return list(identity.changed_variables(record.identity))
 
 
 def withdraw(folder: RunFolder) -> None:
-    """The run has succeeded or is being removed, so its `checkpoint.dir` must no longer lead a command to it."""
+    """Delete the record in the `checkpoint.dir` of a run that has succeeded or is being removed.
+
+    Otherwise it would lead a later command to that run.
+    """
     directory = folder.root / read_spec(folder)["checkpoint"]["dir"] / CONTROL
     if (record := read(directory)) is not None and record.folder.job == folder.job:
         with suppress(OSError):

@@ -1,6 +1,7 @@
-"""Finds the earlier run of a launch, and passes over a finished one while its command is being resumed.
+"""Checks whether a launch that has finished can be passed over when its command is resumed.
 
-The first node decides. It notes each pass in the run directory, and the other nodes follow that note.
+The rest of the command may need what that launch has saved, so those files must still be there. The first node decides
+(command_part.py). It notes each pass in the run directory, and the other nodes follow that note.
 """
 
 import os
@@ -32,6 +33,8 @@ _MOST_OUTPUT_FILES: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class EarlierLaunch:
+    """A launch that has used the run in `folder`, with this node's record of it, which lies at `path`."""
+
     folder: RunFolder
     path: Path
     record: LaunchRecord
@@ -41,7 +44,10 @@ class EarlierLaunch:
         return read_state(self.folder)
 
     def is_of_unfinished_command(self, *, resume_asked: bool) -> bool:
-        """As with runs, a command continues by itself only after a preemption or an interruption."""
+        """Whether the command that last reached this launch is to be continued.
+
+        As with runs, a command continues by itself only after a preemption or an interruption.
+        """
         status = launch_record.read_status(self.path)
         return status in (None, Exit.PREEMPTED) or (resume_asked and status != Exit.DONE)
 
@@ -56,6 +62,7 @@ class EarlierLaunch:
         """Return why the results of this finished launch cannot stand for another, or "" if they can."""
         if why := why_foreign(self.folder.root):
             return why
+
         files = self.record.saved if self.record.saved is not None else saved_files(self.folder)
         if not files:
             return "zrun has not seen it save a file"
@@ -63,12 +70,16 @@ class EarlierLaunch:
             return f"{gone} is gone"
         if replaced := next(self._replaced_checkpoints(), None):
             return f"{replaced} has been written since"
+
         nodes = len(last_attempt(read_verdict(self.folder))["nodes"])
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
         return "" if is_shared else "the nodes share no run directory"
 
     def _replaced_checkpoints(self) -> Iterator[Path]:
-        """The members of a sweep may all save under one name, from which their command copies each result."""
+        """Yield the launch's checkpoints that were written again after its end.
+
+        The members of a sweep may all save under one name, from which their command copies each result.
+        """
         for path in history.checkpoints(_written(self.folder)):
             with suppress(OSError):
                 if path.stat().st_mtime > self.folder.verdict.stat().st_mtime:
@@ -91,6 +102,7 @@ def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunc
 
 
 def _written(folder: RunFolder) -> history.Files:
+    """Return the files that the script has saved, according to the run's ledger."""
     return history.replay(Ledger(folder.node(""), 0, 0).read())
 
 
@@ -101,6 +113,7 @@ def saved_files(folder: RunFolder) -> list[str]:
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))
         files.update(islice(_files_below(output, skipping=folder.root.parent), _MOST_OUTPUT_FILES))
+
     newest = read_verdict(folder)["checkpoints"][-1:]
     directory = parse_location(read_spec(folder)["checkpoint"]["dir"], folder.root)
     if not files and isinstance(directory, Path):

@@ -109,7 +109,8 @@ class JobFile:
             return
 
         earlier = self.past_runs()
-        of_task = runs_of_task(self.slurm, earlier)
+        task_runs = runs_of_task(self.slurm, earlier)
+        # Only the newest run in each output folder is offered.
         last_writers: dict[str, JobFileRun] = {}
         for run in earlier:
             if run.output_folder:
@@ -118,7 +119,7 @@ class JobFile:
         candidates = [
             other_runs.OtherRun(run.job, is_edited=not run.has_other_additions)
             for run in last_writers.values()
-            if run in of_task and is_unfinished(run) and not why_foreign(run.folder.root)
+            if run in task_runs and is_unfinished(run) and not why_foreign(run.folder.root)
         ]
         other_runs.offer(folder, candidates)
 
@@ -131,6 +132,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def standing(self) -> Standing | None:
+        """Where the run stands with a Slurm job that keeps it from this launch; None if no job does."""
         standing = slurm_queue.look_up(self.folder)
         if standing is None:
             return None
@@ -160,6 +162,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def relation(self) -> Relation:
+        """Whether this launch repeats the run's training, changes it, or is another one."""
         if not self.differences:
             return Relation.SAME
         if self.standing is not None and self.job_file.request().submits and not self._has_shared_output():
@@ -180,7 +183,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def output_folder(self) -> str:
-        """That of Trainer or Lightning; "" for any other script."""
+        """The output folder of Trainer or Lightning; "" for any other script."""
         return next((path for path, kind in self._sources.items() if kind == sources.OUTPUT), "")
 
     @property
@@ -191,8 +194,10 @@ class JobFileRun(StoredRun):
             return False
         now = self.job_file.additions
 
-        words = Identity("", now.identity.words).hidden(self.folder.job).compare(Identity("", before.identity.words))
-        if words is None or words.words:
+        differences = (
+            Identity("", now.identity.words).hidden(self.folder.job).compare(Identity("", before.identity.words))
+        )
+        if differences is None or differences.words:
             return True
 
         passed = self._changed_variables & (before.passed | now.passed)
@@ -207,7 +212,10 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def _spec(self) -> StoredSpec:
-        """A submission is compared with the last one, because an allocation's variables may have gone into the job."""
+        """The run's job, with which this launch is compared.
+
+        A submission is compared with the last one, because an allocation's variables may have gone into the job.
+        """
         submission = slurm_record.read_submission(self.folder)
         if submission is not None and self.job_file.request().submits:
             return decode(StoredSpec, submission["spec"])
@@ -215,10 +223,12 @@ class JobFileRun(StoredRun):
 
     def _has_shared_output(self) -> bool:
         """Whether the run is known to save outside its own directory, where a second job might save too."""
-        own = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
-        other = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
+        run_checkpoints = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
+        launch_checkpoints = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
         _, saves = self._used_files()
-        return str(own) == str(other) or any(not file.is_relative_to(str(own)) for file in saves)
+        return str(run_checkpoints) == str(launch_checkpoints) or any(
+            not file.is_relative_to(str(run_checkpoints)) for file in saves
+        )
 
     @cached_property
     def _record(self) -> JobFileRecord | None:
@@ -278,13 +288,17 @@ class JobFileRun(StoredRun):
         return inputs, saves
 
     def _is_output_named_after(self, value: str) -> bool:
-        """A script may build its folder from an argument, as in out/lr-0.1. If this errs, a rank will find that out."""
+        """Whether the path of the run's output folder contains this value.
+
+        A script may build its folder from an argument, as in out/lr-0.1. If this errs, a rank will find that out.
+        """
         name = self.output_folder.removeprefix(self.job_file.spec.workdir)
         is_part = re.search(rf"(?<![\d.]){re.escape(value)}(?![a-zA-Z\d.])", name)
         return bool(is_part) and Path(self.output_folder).exists()
 
 
 def _values(words: Sequence[str]) -> set[str]:
+    """Return the words without any `key=` in front."""
     return {word.rpartition("=")[2] for word in words} - {""}
 
 

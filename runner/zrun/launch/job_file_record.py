@@ -25,7 +25,7 @@ _OF_THE_INSTALLATION: Final = frozenset({"PYTHONPATH", "LD_LIBRARY_PATH"})
 
 
 class JobFileRecord(msgspec.Struct, frozen=True):
-    """It is stored with digests, because values may be secret.
+    """What a launch has added to its job file. It is stored with digests, because values may be secret.
 
     Attributes:
         identity: The words after `--`, some of `--set`, and the variables of the shell and the command line.

@@ -1,4 +1,8 @@
-"""A launch's side of `choose_run`. It is recognized as any command is, together with the command above it."""
+"""Finds the earlier runs of a launch below a command, for `choose_run`.
+
+A launch is recognized like a command (same_command.py), with two differences. Its identity includes the command above
+it. And it cannot have a run that another launch of this command has just used.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -35,6 +39,7 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
         words = []  # the launch has all that matters of a launcher's command line
     else:
         words = context.words
+
     variables = env.snapshot()
     caller = Caller(words, Path(context.workdir), frozenset(changed_variables(context, variables)))
     return Invocation.of(spec, variables, began, caller)
@@ -80,25 +85,30 @@ class LaunchCommand(Command):
         return [self.see(folder) for folder in folders if folder.job not in self.used]
 
     def _twins(self) -> list[RunFolder]:
-        before = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
-        same = [run.folder for run in before if run.match and run.match.is_exact and not run.edited]
+        """Also count the runs of this command's earlier launches that cannot be told from this one."""
+        used_runs = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
+        same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited]
         return [*same, *super()._twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
+        """Compare with a run of a release up to 0.4.0, which kept a launch's words in its launch record."""
         folder = record.folder
         launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, self.old_command))
         spec = self.spec
         if launch is not None:
             checkpoint = msgspec.structs.replace(spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
             spec = msgspec.structs.replace(spec, checkpoint=checkpoint)
-            read = sources.read(sources.locate(folder.root, 0)).values()
-            words = old_records.compare_words(launch.words, self.invocation.own_words, read)
+            read_digests = sources.read(sources.locate(folder.root, 0)).values()
+            word_differences = old_records.compare_words(launch.words, self.invocation.own_words, read_digests)
         else:  # the run directory is gone, so only the very same words can be recognized
             launch = LaunchRecord(0, key=digest([self.old_command, digest(spec.run), 0]))
-            words = Differences()
-        if words is None or record.command != digest([[launch.key], *settings_of(spec, env.snapshot())]):
+            word_differences = Differences()
+        if word_differences is None or record.command != digest([[launch.key], *settings_of(spec, env.snapshot())]):
             return None
-        now = self.invocation.identity.variables
-        changed = old_records.changed_variables(record.variables, folder.job, now, launch.changing_variables)
-        has_moved = words.has_moved or any(now[name].is_place for name in now.keys() & launch.changing_variables)
-        return Differences(words.words, changed, has_moved)
+
+        variables = self.invocation.identity.variables
+        changed = old_records.changed_variables(record.variables, folder.job, variables, launch.changing_variables)
+        has_moved = word_differences.has_moved or any(
+            variables[name].is_place for name in variables.keys() & launch.changing_variables
+        )
+        return Differences(word_differences.words, changed, has_moved)

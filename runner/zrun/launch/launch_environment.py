@@ -1,4 +1,8 @@
-"""Lets `zrun resume` start a launch without the command above it, which had prepared its variables and files."""
+"""Lets `zrun resume` start a launch without the command above it, which had prepared its variables and files.
+
+The launch record keeps the variables that the command had set, except for credentials. `restore` sets them again, after
+checking that the files which the command had made are still as they were.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -43,19 +47,26 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
         raise NotRepeatableError("zrun has no record of what its command and its launcher had set")
     if lacking := [name for name in launch.withheld if name not in env.snapshot()]:
         raise NotRepeatableError(f"its command had set {', '.join(lacking)}, which zrun does not store")
-    given = {name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()}
+
+    restored = {
+        name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()
+    }
+    # The launch's own words follow those of its command.
     words = record.identity.words[len(record.identity.words) - len(spec.run) :]
     variables = record.identity.variables
-    values = [*zip(spec.run, words, strict=True), *((text, variables.get(name)) for name, text in given.items())]
+    values = [*zip(spec.run, words, strict=True), *((text, variables.get(name)) for name, text in restored.items())]
+
     reader = Reader(Path(spec.workdir), env.snapshot(), began=0.0)  # so that every file is read by its content
-    for text, before in values:
-        if text and before and not _is_as_prepared(text, before, reader, Path(spec.workdir)):
+    for text, recorded in values:
+        if text and recorded and not _is_as_prepared(text, recorded, reader, Path(spec.workdir)):
             raise NotRepeatableError(f"its command had made {text.rpartition('=')[2]}, which is gone or has changed")
-    env.change(given)
-    return sorted(given)
+
+    env.change(restored)
+    return sorted(restored)
 
 
 def _is_as_prepared(text: str, before: Value, reader: Reader, workdir: Path) -> bool:
+    """Whether a file that the command had written has the same content, and a temporary one still exists."""
     if before.is_written:
         return reader.value(text, "", by_command=True).content == before.content
     return not before.content or (workdir / text.rpartition("=")[2]).exists()

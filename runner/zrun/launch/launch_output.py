@@ -1,4 +1,8 @@
-"""The output of a finished launch, which the rest of its command may read although the launch is passed over."""
+"""The output of a finished launch, which the rest of its command may read although the launch is passed over.
+
+That output is of two kinds. Result files, such as a table of scores, are recorded at the launch's end, and checked
+before it is passed over. Printed output is repeated from the logs.
+"""
 
 import hashlib
 import heapq
@@ -30,7 +34,7 @@ def describe_results(folder: RunFolder) -> dict[str, tuple[int, str]]:
 
 
 def _marked_results(folder: RunFolder) -> list[str]:
-    """The marks of 0.4.0 are empty."""
+    """Return the files that the ranks have marked as their results. The marks of 0.4.0 are empty, and are skipped."""
     marks = folder.result_mark("").parent.glob("result-*")
     return sorted(filter(None, map(procfs.read_or_empty, marks)))
 
@@ -57,10 +61,10 @@ def print_again(folder: RunFolder, host_pid: int) -> None:
     """Print the logs of the first node's ranks to each stream that the command has redirected, as with `| tee`."""
     redirected = {name: stream for stream, name in NAMES.items() if _is_redirected(stream, host_pid)}
     for attempt in logs.attempts(folder) if redirected else ():
-        of_each_rank = (
+        rank_logs = (
             takewhile(_is_of_first_node, _read(folder.rank_log(attempt, rank))) for rank in logs.ranks(folder, attempt)
         )
-        for line in heapq.merge(*of_each_rank, key=lambda line: str(line.get("ts", ""))):
+        for line in heapq.merge(*rank_logs, key=lambda line: str(line.get("ts", ""))):
             stream = redirected.get(str(line.get("stream")))
             if stream is not None and not line.get("partial"):
                 with suppress(OSError), os.fdopen(stream, "wb", closefd=False) as output:  # its reader may have gone
@@ -72,6 +76,7 @@ def _is_of_first_node(line: logs.Line) -> bool:
 
 
 def _is_redirected(stream: int, host_pid: int) -> bool:
+    """Whether this process's stream leads elsewhere than that of the process that runs the command."""
     with suppress(OSError):
         return not os.path.samestat(os.fstat(stream), (procfs.PROC / f"{host_pid}/fd/{stream}").stat())
     return True

@@ -26,23 +26,28 @@ def links_file() -> Path:
 
 def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:
     """Fill in unspecified link speeds from saved measurements. `cluster` is a coordinator's address."""
-    for one in (
+    for measurement in (
         benchmarks.load_measurement(links_file(), cluster) if cluster else None,
         benchmarks.load_measurement(links_file()),
     ):
-        if one is not None:
-            return with_links(inputs, one, origins)
+        if measurement is not None:
+            return with_links(inputs, measurement, origins)
     return inputs
 
 
-def with_links(inputs: Plan, one: benchmarks.Measurement, origins: dict[str, str]) -> Plan:
-    if inputs.intra is None and one.intra:
-        origins["intra"] = f"{table.format_gb(one.intra)} GB/s, {one.origin}"
-        inputs = replace(inputs, intra=one.intra, latency_intra_s=inputs.latency_intra_s or one.latency_intra_s)
+def with_links(inputs: Plan, measurement: benchmarks.Measurement, origins: dict[str, str]) -> Plan:
+    """Fill in the link speeds that the user has not given, and say in `origins` where they come from."""
+    if inputs.intra is None and measurement.intra:
+        origins["intra"] = f"{table.format_gb(measurement.intra)} GB/s, {measurement.origin}"
+        inputs = replace(
+            inputs, intra=measurement.intra, latency_intra_s=inputs.latency_intra_s or measurement.latency_intra_s
+        )
         origins["latency_intra"] = f"{(inputs.latency_intra_s or 0) * 1e6:.0f} us per hop"
-    if inputs.inter is None and one.inter:
-        origins["inter"] = f"{table.format_gb(one.inter)} GB/s per node, {one.origin}"
-        inputs = replace(inputs, inter=one.inter, latency_inter_s=inputs.latency_inter_s or one.latency_inter_s)
+    if inputs.inter is None and measurement.inter:
+        origins["inter"] = f"{table.format_gb(measurement.inter)} GB/s per node, {measurement.origin}"
+        inputs = replace(
+            inputs, inter=measurement.inter, latency_inter_s=inputs.latency_inter_s or measurement.latency_inter_s
+        )
         origins["latency_inter"] = f"{(inputs.latency_inter_s or 0) * 1e6:.0f} us per hop"
     return inputs
 
@@ -50,11 +55,9 @@ def with_links(inputs: Plan, one: benchmarks.Measurement, origins: dict[str, str
 def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: dict[str, str]) -> dict[str, Any]:
     """Compute the plan as JSON, using statistics from this user's past runs."""
     verdicts = (RunFolder(entry.folder).verdict for entry in registry.known())
-    found = build_plan(
-        resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s)
-    )
-    found["origins"] |= origins
-    return found
+    plan = build_plan(resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s))
+    plan["origins"] |= origins
+    return plan
 
 
 def get_local_memory(ranks: int) -> tuple[int, str]:

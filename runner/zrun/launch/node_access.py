@@ -28,7 +28,7 @@ LATECOMERS_S: Final = 15.0
 
 
 def token_wait_s(runs_dir: Path) -> float:
-    """A network file system may hide the first node's new run directory for a minute."""
+    """Return how long to wait for the token. A network file system may hide a new run directory for a minute."""
     return 90.0 if is_network(runs_dir) else 2.0
 
 
@@ -72,15 +72,18 @@ class JoinWatch:
     def reason_to_stop(self, client: "Client", now: float) -> str:
         if self.timeout_s and now - self._began > self.timeout_s:
             return f"the other nodes did not join within {self.timeout_s:g} s"
+
         try:
             refused = set(client.call("GET", LOCKED_OUT_PATH, params={"name": self.spec.name})["nodes"])
-            joined = {one["node"] for one in client.call("GET", "/api/nodes")["nodes"]} if refused else set()
+            joined = {node["node"] for node in client.call("GET", "/api/nodes")["nodes"]} if refused else set()
         except ZrunError:
             return ""
+
         refused -= joined
         if self.spec.nodes_max - len(refused) >= self.spec.nodes_min:
             self._hopeless_since = None
             return ""
+
         self._hopeless_since = now if self._hopeless_since is None else self._hopeless_since
         if len(refused) + max(1, len(joined)) < self.spec.nodes_max and now - self._hopeless_since < LATECOMERS_S:
             return ""

@@ -1,4 +1,7 @@
-"""Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one."""
+"""Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one.
+
+The functions below tell a job that has trained from one that has only held a command and its launches.
+"""
 
 from pathlib import Path
 
@@ -9,6 +12,8 @@ from zrun.core.states import JobState
 
 
 class RunObserver:
+    """Callbacks from a launch. This class only remembers the run; CommandPart extends it for a command's launches."""
+
     folder: RunFolder | None = None
     host: RunFolder | None = None
     """The job that runs the command above this launch, if there is one."""

@@ -26,11 +26,11 @@ _MAX_RUNS: Final = 20
 def get_plan_inputs(spec: JobSpec) -> Plan:
     """Return the `plan` block, with the world size derived from the job's nodes and ranks."""
     block = spec.plan
-    each = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else block.ranks_per_node
+    ranks_per_node = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else block.ranks_per_node
     return replace(
         block,
-        ranks_per_node=block.ranks_per_node or each,
-        world=block.world or (spec.nodes_max * each if each else None),
+        ranks_per_node=block.ranks_per_node or ranks_per_node,
+        world=block.world or (spec.nodes_max * ranks_per_node if ranks_per_node else None),
     )
 
 
@@ -45,14 +45,14 @@ class EarlierRun(TypedDict):
 
 def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
     """Return the context in which the model's callable is imported, without launcher variables."""
-    mine, _ = env.without_launchers(env.snapshot())
+    variables, _ = env.without_launchers(env.snapshot())
     if spec is None or runs_dir is None:
-        return ModelContext(str(Path.cwd()), default_python(), mine)
+        return ModelContext(str(Path.cwd()), default_python(), variables)
     folders = runs.find_runs(runs_dir, spec.name)
     return ModelContext(
         spec.workdir,
         spec.python or default_python(),
-        {**mine, **spec.env},
+        {**variables, **spec.env},
         _checkpoints(spec, folders),
         _first_steps(folders),
     )
@@ -67,26 +67,27 @@ def _checkpoints(spec: JobSpec, folders: list[RunFolder]) -> Iterator[Checkpoint
 def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
     """Return the first-step measurements of the newest run that has them."""
     for folder in folders[:_MAX_RUNS]:
-        if (found := read_verdict(folder)["measured"]) is not None:
-            return [{**found, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
+        if (measured := read_verdict(folder)["measured"]) is not None:
+            return [{**measured, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
     return []
 
 
-def earlier_run(place: ModelContext) -> EarlierRun:
+def earlier_run(context: ModelContext) -> EarlierRun:
     """Return what the job's newest measured run tells. All values are blank if there is none."""
-    return decode(EarlierRun, next(iter(place.measured), {}))
+    return decode(EarlierRun, next(iter(context.measured), {}))
 
 
-def with_earlier_run(inputs: Plan, place: ModelContext, origins: dict[str, str]) -> Plan:
+def with_earlier_run(inputs: Plan, context: ModelContext, origins: dict[str, str]) -> Plan:
     """Take an unspecified micro-batch and recipe from the job's newest run, or else say that they are assumed."""
-    earlier = earlier_run(place)
+    earlier = earlier_run(context)
     if inputs.micro_batch is None:
         samples = earlier["global_batch"]
-        parts = (inputs.world or 1) * (inputs.accumulate or 1)
+        micro_batches = (inputs.world or 1) * (inputs.accumulate or 1)
         origins["micro_batch"] = "assumed to be 1; give --micro-batch"
         if samples > 0:
-            inputs = replace(inputs, micro_batch=math.ceil(samples / parts))
+            inputs = replace(inputs, micro_batch=math.ceil(samples / micro_batches))
             origins["micro_batch"] = f"from the global batch of {samples:,} samples in run {earlier['run']}"
+
     if inputs.recipe is None:
         origins["recipe"] = "assumed; give --recipe"
         if earlier["dtype"] == "float32":
@@ -95,15 +96,18 @@ def with_earlier_run(inputs: Plan, place: ModelContext, origins: dict[str, str])
     return inputs
 
 
-def every_s(spec: JobSpec, place: ModelContext) -> float | None:
+def every_s(spec: JobSpec, context: ModelContext) -> float | None:
     """Return checkpoint.every in seconds. Converting from steps needs the step time of an earlier run."""
     checkpoint = spec.checkpoint
-    step_s = earlier_run(place)["step_s"]
+    step_s = earlier_run(context)["step_s"]
     if checkpoint.every_s is None and checkpoint.every_steps and step_s:
         return checkpoint.every_steps * float(step_s)
     return checkpoint.every_s
 
 
-def rank_env(given: Mapping[str, str]) -> dict[str, str]:
+def rank_env(variables: Mapping[str, str]) -> dict[str, str]:
     """Add only the rank-side packages to PYTHONPATH, for an interpreter without zrun installed."""
-    return {**given, "PYTHONPATH": ":".join(one for one in (given.get("PYTHONPATH", ""), str(RANK_PATH)) if one)}
+    return {
+        **variables,
+        "PYTHONPATH": ":".join(path for path in (variables.get("PYTHONPATH", ""), str(RANK_PATH)) if path),
+    }

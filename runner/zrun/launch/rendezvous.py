@@ -25,6 +25,8 @@ DEFAULT_PORTS: Final = {"static": 29500, "c10d": 29400}
 
 @dataclass(frozen=True, slots=True)
 class Rendezvous:
+    """Where and how a job's nodes meet. `is_host` and the times come from `--rdzv-conf`."""
+
     host: str
     port: int
     id: str
@@ -37,7 +39,7 @@ class Rendezvous:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """Node ranks follow the order of the names."""
+    """This node's name, and whether it hosts the coordinator. Node ranks follow the order of the names."""
 
     name: str
     first: bool
@@ -53,6 +55,7 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
     if backend not in DEFAULT_PORTS:
         hint = "use --rdzv-backend c10d --rdzv-endpoint FIRST_NODE"
         raise Wrong(f"--rdzv-backend {backend} is not supported: the first node hosts the coordinator", hint)
+
     if endpoint or not static:
         host, port = split_endpoint(endpoint or "localhost", DEFAULT_PORTS[backend])
         for name in ("master-addr", "master-port", *(() if static else ("node-rank",))):
@@ -63,10 +66,11 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
         port = read_integer("--master-port", options.get("master-port", str(DEFAULT_PORTS[backend])), 65535)
     if not host or not port:
         raise Wrong(f"other nodes cannot find {host}:{port}", "give the first node's address and a fixed port")
+
     pairs = (pair.partition("=") for pair in options.get("rdzv-conf", "").split(",") if pair.strip())
     conf = {key.strip(): value.strip() for key, _, value in pairs}
     timeout = conf.pop("timeout", "900") if static else conf.pop("join_timeout", "600")
-    found = Rendezvous(
+    rendezvous = Rendezvous(
         host,
         port,
         options.get("rdzv-id", "none") if not static else "",
@@ -75,11 +79,12 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
         read_integer("--rdzv-conf", timeout),
         read_integer("--rdzv-conf", conf.pop("last_call_timeout", "30")),
     )
+
     for key in conf:
         ignore(f"--rdzv-conf {key}", "zrun's coordinator replaces the rendezvous store")
     if "local-addr" in options:
         ignore("--local-addr", "each node uses its route to the first; see placement.interface")
-    return found
+    return rendezvous
 
 
 def split_endpoint(endpoint: str, default_port: int) -> tuple[str, int]:
@@ -94,10 +99,10 @@ def split_endpoint(endpoint: str, default_port: int) -> tuple[str, int]:
 def resolve(host: str) -> list[str]:
     """Return the host's addresses, IPv4 first. A pod's name may not resolve yet."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return sorted({str(one[4][0]) for one in found}, key=lambda address: (":" in address, address))
+    return sorted({str(entry[4][0]) for entry in entries}, key=lambda address: (":" in address, address))
 
 
 @contextmanager
@@ -107,9 +112,12 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
     if (rank := rendezvous.node_rank) is not None:
         yield Node(f"{rank:0{len(str(nodes - 1))}}-{host}", rank == 0)
         return
+
     is_host = rendezvous.is_host
     if is_host is None:
         is_host = rendezvous.host == socket.gethostname().lower() or bool(local_addresses(rendezvous.host))
+
+    # Number 0 is the first node, so only a command on the endpoint's machine may claim it.
     key = hashlib.sha256(f"{rendezvous.port} {rendezvous.id!a}".encode()).hexdigest()[:16]
     with socket.socket(socket.AF_UNIX) as claim:
         for number in itertools.count(0 if is_host else 1):
@@ -139,19 +147,19 @@ def listen_address(rendezvous: Rendezvous) -> str:
 
 def published_address(rendezvous: Rendezvous) -> str:
     """Return the first node's address for its own agent and for clients, or "" if its host name will do."""
-    if own := [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]:
-        return own[0]
+    if routable := [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]:
+        return routable[0]
     return "" if local_addresses(socket.gethostname()) else LOOPBACK
 
 
 def local_addresses(host: str) -> list[str]:
     """Return those of the host's addresses that belong to this machine."""
-    found = []
+    addresses = []
     for address in resolve(host):
         with suppress(OSError):  # another machine's
             _try_bind(address, 0)
-            found.append(address)
-    return found
+            addresses.append(address)
+    return addresses
 
 
 def _try_bind(address: str, port: int) -> None:

@@ -27,33 +27,35 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
         BatchId.parse(batch)
     except ValueError as error:
         raise UsageError(str(error)) from error
+
     spec = spec_from_dict(read_json(run.spec_json))
     left_out = sorted({*facts.skip, *skip})
-    asked = {"batch": batch, "ended": facts.ended, "debug": debug}
+    request = {"batch": batch, "ended": facts.ended, "debug": debug}
     command = [python_of(spec), "-m", "zrun.worker", *spec.worker_arguments]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             cwd=spec.workdir,
-            env=_environment(run, spec, left_out) | {env.REPLAY: json.dumps(asked)},
+            env=_environment(run, spec, left_out) | {env.REPLAY: json.dumps(request)},
             check=False,
         )
     except OSError as error:
         raise UsageError(f"cannot run {command[0]} in {spec.workdir}: {error.strerror}") from error
-    if done.returncode:
-        print(f"zrun: the script ended with code {done.returncode} on batch {batch}", file=sys.stderr)
-    return Exit.DONE if done.returncode == 0 else Exit.OWN_FAILURE
+
+    if process.returncode:
+        print(f"zrun: the script ended with code {process.returncode} on batch {batch}", file=sys.stderr)
+    return Exit.DONE if process.returncode == 0 else Exit.OWN_FAILURE
 
 
 def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str, str]:
     """Build the environment of a single rank. Secrets come from the caller's environment."""
-    own, _ = env.without_launchers(env.snapshot())
-    asked, _ = env.without_launchers(spec.env, asked=True)
-    kept = own | asked
+    shell_variables, _ = env.without_launchers(env.snapshot())
+    job_variables, _ = env.without_launchers(spec.env, asked=True)
+    variables = shell_variables | job_variables
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
     settings = replace(settings, disable_hooks=spec.disable_hooks)
-    return kept | {
-        "PYTHONPATH": ":".join(p for p in (kept.get("PYTHONPATH", ""), str(RANK_PATH)) if p),
+    return variables | {
+        "PYTHONPATH": ":".join(path for path in (variables.get("PYTHONPATH", ""), str(RANK_PATH)) if path),
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
         **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),
         "MASTER_ADDR": "127.0.0.1",

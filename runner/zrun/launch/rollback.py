@@ -30,43 +30,56 @@ def rollback_options(target: Target, step: int | None, skip: str | None) -> dict
 
 
 def _parse_range(text: str, step: int) -> range:
-    found = _RANGE.fullmatch(text)
-    if found is None or int(found[1]) > int(found[2] or found[1]):
+    match = _RANGE.fullmatch(text)
+    if match is None or int(match[1]) > int(match[2] or match[1]):
         raise UsageError(f"--skip-batches {text!r} is not a range of steps", "write FIRST-LAST, for example 1200-1250")
-    if int(found[1]) <= step:
+    if int(match[1]) <= step:
         raise UsageError(
-            f"the checkpoint of step {step} has already trained on the batch of step {found[1]}",
+            f"the checkpoint of step {step} has already trained on the batch of step {match[1]}",
             f"begin the range at {step + 1} or later, or go back to an earlier checkpoint",
         )
-    return range(int(found[1]), int(found[2] or found[1]) + 1)
+    return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
 def _find_checkpoint(target: Target, step: int) -> Manifest:
+    """Return the manifest of the job's complete checkpoint of this step. Raises ZrunError if there is none."""
     spec = read_json(target.folder.spec_json) if target.folder else {}
     if target.folder is None or not spec:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
+
     directory = parse_location(spec_from_dict(spec).checkpoint.dir, target.folder.root)
     try:
-        found = scan(directory, tensors=False)
+        checkpoints = scan(directory, tensors=False)
     except OSError as error:
         raise ZrunError(f"cannot list the checkpoints in {directory}: {error}") from error
-    own = [one for one in found if one.manifest is None or one.manifest.job == target.job]
-    complete = {one.step: one.manifest for one in own if one.state == "complete" and one.manifest is not None}
+
+    own_checkpoints = [
+        checkpoint for checkpoint in checkpoints if checkpoint.manifest is None or checkpoint.manifest.job == target.job
+    ]
+    complete = {
+        checkpoint.step: checkpoint.manifest
+        for checkpoint in own_checkpoints
+        if checkpoint.state == "complete" and checkpoint.manifest is not None
+    }
     if step in complete:
         return complete[step]
-    if not own:
+
+    if not own_checkpoints:
         raise UsageError(
             f"--step needs checkpoints that zrun writes, and {target.job} has none in {directory}",
             "if the script saves its own, launch it again with its own option for the checkpoint to resume from",
         )
     hint = f"the complete ones are at steps {', '.join(map(str, sorted(complete)[-_LISTED:]))}" if complete else ""
-    if (damaged := next((one for one in own if one.step == step), None)) is not None:
+    if (damaged := next((checkpoint for checkpoint in own_checkpoints if checkpoint.step == step), None)) is not None:
         raise UsageError(f"the checkpoint of step {step} is {damaged.state}: {damaged.reason}", hint)
     raise NotFoundError(f"{target.job} has no checkpoint of step {step}", hint)
 
 
 def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
-    """Number the batches that these steps have used: those after the checkpoint that were not skipped already."""
+    """Return the ordinals of the batches that these steps have used.
+
+    An ordinal is a batch's position in the data. It runs ahead of the step by one for each batch that was skipped.
+    """
     cursor = manifest.cursor
     position = manifest.values.get("progress", {}).get("run_state", {}).get("position")
     is_framework = not cursor and isinstance(position, dict) and "epoch" in position
@@ -75,6 +88,7 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
             f"zrun cannot skip batches of {target.job}, because it does not read the job's data",
             "pass the loader as Session(data=...), or resume without --skip-batches",
         )
+
     verdict = target.read_verdict()
     lists = (cursor.get("inherited"), verdict["quarantined"], verdict["skipped_on_request"])
     skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}

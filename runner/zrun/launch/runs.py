@@ -43,36 +43,38 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
 
 def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFolder]:
     """Like `find_runs`, for any name that `is_wanted` accepts."""
-    found: list[tuple[int, RunFolder]] = []
+    dated_runs: list[tuple[int, RunFolder]] = []
     try:
         entries = list(runs.iterdir()) if runs.is_dir() else []
     except OSError as error:
         why = f"the runs in {runs} cannot be read: {error.strerror}"
         raise UsageError(why, "choose another directory with `zrun launch --run-dir FOLDER`") from error
+
     for entry in entries:
         folder = RunFolder(entry)
         if (name := read_spec(folder)["name"]) and is_wanted(name):
-            found.append((folder.spec_json.stat().st_mtime_ns, folder))
-    return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
+            dated_runs.append((folder.spec_json.stat().st_mtime_ns, folder))
+    return [folder for _, folder in sorted(dated_runs, key=lambda dated_run: dated_run[0], reverse=True)]
 
 
 def find_saved_work(folder: RunFolder) -> SavedWork:
     """Tell what continuing a run can count on. Its verdict knows that, unless zrun was killed or is older."""
     verdict = read_verdict(folder)
     point = verdict["resume_point"]
-    own = verdict["script_checkpoint"]
+    script_checkpoint = verdict["script_checkpoint"]
     is_settled = point is not None and point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
     if not is_settled and _has_checkpoint(folder):
         return SavedWork.CERTAIN
+
     if point is None:
-        return SavedWork.CERTAIN if own and own["use"] != "ignored" else SavedWork.NONE
+        return SavedWork.CERTAIN if script_checkpoint and script_checkpoint["use"] != "ignored" else SavedWork.NONE
     if point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
         return SavedWork.IF_LOADED
     return SavedWork.CERTAIN if point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
 
 
 def _has_checkpoint(folder: RunFolder) -> bool:
-    """Whether there is one of zrun's own. In doubt, as with an object store, there is."""
+    """Whether the run has one of zrun's own checkpoints to resume from. In doubt, as with an object store, it has."""
     settings = read_spec(folder)["checkpoint"]
     if settings["resume"] not in {"auto", "never"}:
         return True
@@ -103,19 +105,19 @@ def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
 
 def was_killed_by_slurm(folder: RunFolder) -> bool:
     """Whether the run is unfinished, and Slurm has ended the allocation of its last launch or requeued it."""
-    before = read_slurm_job(folder)
-    if before is None or read_state(folder) in FINAL:
+    last_job = read_slurm_job(folder)
+    if last_job is None or read_state(folder) in FINAL:
         return False
     enclosing = slurm_job.from_env()
-    requeued = enclosing is not None and enclosing.requeued_since(before)
-    return requeued or slurm_job.has_ended(before)
+    requeued = enclosing is not None and enclosing.requeued_since(last_job)
+    return requeued or slurm_job.has_ended(last_job)
 
 
 def move_to_slurm_job(folder: RunFolder) -> None:
     """Record the enclosing Slurm job, if any, as the run's. The run stays with the array task that began it."""
     if (enclosing := slurm_job.from_env()) is not None:
-        before = read_slurm_job(folder)
-        moved = replace(enclosing, task=before.task if before else "")
+        last_job = read_slurm_job(folder)
+        moved = replace(enclosing, task=last_job.task if last_job else "")
         atomic_files.write_bytes(folder.slurm_job, f"{moved.written()}\n".encode())
 
 
@@ -147,7 +149,10 @@ def make_folder(runs: Path, name: str, job: str = "") -> RunFolder:
 
 
 def _make_runs_folder(runs: Path) -> None:
-    """Scripts write their results to ./runs too, so it follows the umask. Each run's own directory is private."""
+    """Create the parent of the run directories.
+
+    Scripts write their results to ./runs too, so it follows the umask. Each run's own directory is private.
+    """
     private_files.make_folder(runs, mode=0o700 if runs.is_relative_to(state_folder()) else 0o777)
 
 
@@ -185,6 +190,7 @@ def launch_lock(runs: Path) -> Iterator[None]:
             handle = os.open(runs, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
         raise _unwritable(runs, error) from error
+
     try:
         locks.lock(handle, fcntl.LOCK_EX, runs)
         yield
@@ -212,34 +218,41 @@ def check_checkpoints(
     directory = parse_location(checkpoint.dir)
     if isinstance(directory, Path) and not directory.is_absolute():
         return
-    wanted = fresh or checkpoint.resume not in {"auto", "never"}
+
+    allows_foreign = fresh or checkpoint.resume not in {"auto", "never"}
+    # A store is scanned in any case, because that also checks the access to it.
     if isinstance(directory, ObjectPath):
-        found = _scan_store(directory, variables) if variables is not None else []
+        checkpoints = _scan_store(directory, variables) if variables is not None else []
     else:
-        found = [] if wanted else _scan_directory(directory)
-    if wanted:
+        checkpoints = [] if allows_foreign else _scan_directory(directory)
+    if allows_foreign:
         return
-    made = [one for one in found if one["job"] != job]
-    others = sorted({one["name"] for one in made if one["name"] != name})
-    ways = f"choose another directory, start from them with --set checkpoint.resume={directory}, or pass --fresh"
-    if others:
-        raise UsageError(f"checkpoint.dir {directory} holds checkpoints of {', '.join(others)}, not of {name}", ways)
-    if made and checkpoint.resume == "auto":
-        newest = max(made, key=lambda one: str(one["saved_at"]))["job"]
+
+    foreign = [save for save in checkpoints if save["job"] != job]
+    other_names = sorted({save["name"] for save in foreign if save["name"] != name})
+    alternatives = (
+        f"choose another directory, start from them with --set checkpoint.resume={directory}, or pass --fresh"
+    )
+    if other_names:
+        raise UsageError(
+            f"checkpoint.dir {directory} holds checkpoints of {', '.join(other_names)}, not of {name}", alternatives
+        )
+    if foreign and checkpoint.resume == "auto":
+        newest = max(foreign, key=lambda save: str(save["saved_at"]))["job"]
         advice = advise(newest) if advise else f"resume that run with `zrun resume {newest}`"
         raise UsageError(
             f"checkpoint.dir {directory} holds checkpoints of {newest}, another run of {name}",
-            ", or ".join(filter(None, (advice, ways))),
+            ", or ".join(filter(None, (advice, alternatives))),
         )
 
 
 def _scan_directory(directory: Path) -> list[dict[str, Any]]:
     try:
-        found = manifest.scan(directory, tensors=False)
+        checkpoints = manifest.scan(directory, tensors=False)
     except OSError as error:
         raise UsageError(f"checkpoint.dir {directory} cannot be read: {error.strerror}") from error
-    made = [one.manifest for one in found if one.manifest]
-    return [{"job": one.job, "name": one.name, "saved_at": one.saved_at} for one in made]
+    manifests = [save.manifest for save in checkpoints if save.manifest]
+    return [{"job": saved.job, "name": saved.name, "saved_at": saved.saved_at} for saved in manifests]
 
 
 def check_secrets(names: list[str]) -> None:
@@ -258,7 +271,7 @@ def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[st
     A subprocess checks it with the job's variables, which select the endpoint and credentials.
     """
     try:
-        done = subprocess.run(
+        probe = subprocess.run(
             [*own_command("zrun.formats.checkpoint.probe"), "scan", str(place)],
             env={**env.snapshot(), **variables},
             capture_output=True,
@@ -270,7 +283,8 @@ def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[st
         raise UsageError(
             f"checkpoint.dir {place} did not answer within {_STORE_WAIT_S:.0f} s", "check the network and its address"
         ) from None
-    answer = parse_result(done.stdout, done.stderr)
+
+    answer = parse_result(probe.stdout, probe.stderr)
     if "error" in answer:
         raise UsageError(f"checkpoint.dir {place}: {answer['error']}", str(answer["hint"]))
     return list(answer["made"])

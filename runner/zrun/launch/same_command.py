@@ -1,9 +1,14 @@
-"""A command's side of `choose_run`: compares it with earlier runs, and records it. Hold the launch lock meanwhile.
+"""Finds the run that a repeated command continues, and records the command for the next time.
 
-If no run is chosen, it adopts the unfinished run whose directory is gone but whose checkpoints are in `checkpoint.dir`.
+`Command.choose` presents the earlier runs to `choose_run` (choice.py), each as a CommandRun that compares itself with
+the command. The caller holds the launch lock meanwhile.
 
-Only the script knows a framework's arguments. So a run that continues unasked is marked, and a rank that finds other
-ones fails the run before it restores anything. The command is then repeated, and starts a new run.
+If no run is chosen, the command may still *adopt* one: an unfinished run whose directory is gone, but whose checkpoints
+are in `checkpoint.dir`.
+
+Only the script knows the arguments that it gives to Trainer or Lightning. So a run that continues *unasked*, without
+`--resume`, is marked. A rank that finds other arguments then *refuses* it, by failing the run before it restores
+anything. The command is then repeated, and starts a new run.
 """
 
 import fcntl
@@ -87,6 +92,7 @@ class Command:
         is_gone = self.resume and all(run.job != self.resume for run in earlier)
         if is_gone and (adopted := self._adopt(self.resume or "")):
             return adopted
+
         choice = choose_run(self._request(), earlier)
         if choice.folder is not None or self.fresh or self.spec.observe:
             return choice
@@ -112,10 +118,12 @@ class Command:
         """Record this command for the run that it launches, and in its checkpoint directory."""
         if unasked:
             write_text(folder.unasked, "")
+
         twins = [twin for twin in self._twins() if twin != folder]
         mark_twins(twins)
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
+
         if (directory := self._checkpoint_dir()) is not None:
             with suppress(OSError):  # the ranks report a directory that they cannot write
                 make_shared_folder(directory / manifest.CONTROL)
@@ -133,6 +141,7 @@ class Command:
         return match is not None and match.is_exact
 
     def see(self, folder: RunFolder) -> "CommandRun":
+        """Return a view of the run that compares it with this command."""
         return CommandRun(folder, self)
 
     def compare(self, record: CommandRecord) -> Differences | None:
@@ -142,10 +151,11 @@ class Command:
         return self.invocation.identity.hidden(record.folder.job).compare(record.identity)
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
+        """Compare with the record of a release up to 0.4.0."""
         if record.command != digest([self.spec.run, *settings_of(self.spec, env.snapshot())]):
             return None
-        now = self.invocation.identity.variables
-        return Differences(variables=old_records.changed_variables(record.variables, record.folder.job, now, ()))
+        variables = self.invocation.identity.variables
+        return Differences(variables=old_records.changed_variables(record.variables, record.folder.job, variables, ()))
 
     def own_runs(self) -> list[PastRun]:
         """Return the runs that this very command has launched, newest first."""
@@ -155,6 +165,7 @@ class Command:
         return [self.see(folder) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
 
     def _twins(self) -> list[RunFolder]:
+        """Return the live runs of this very command."""
         return [run.folder for run in self.own_runs() if _is_live(run.folder, self)]
 
     def _checkpoint_dir(self) -> Path | None:
@@ -169,6 +180,7 @@ class Command:
         """
         if (directory := self._checkpoint_dir()) is None or self.spec.checkpoint.resume == "never":
             return None
+
         record = command_record.read(directory / manifest.CONTROL)
         if not job:
             if record is None or record.folder.spec_json.exists():
@@ -177,14 +189,18 @@ class Command:
             if not self.named and (changed is None or changed.words or (changed.variables and self.resume is None)):
                 return None
             job = record.folder.job
+
         try:
-            made = [one.manifest for one in manifest.scan(directory, tensors=False) if one.manifest]
-            if not made or any((one.job, one.name) != (job, self.spec.name) for one in made):
+            manifests = [
+                checkpoint.manifest for checkpoint in manifest.scan(directory, tensors=False) if checkpoint.manifest
+            ]
+            if not manifests or any((saved.job, saved.name) != (job, self.spec.name) for saved in manifests):
                 return None
             _wait_until_unused(directory, job, self.say)
-            attempts = max([*manifest.claimed_by(directory), *(one.attempt for one in made)])
+            attempts = max([*manifest.claimed_by(directory), *(saved.attempt for saved in manifests)])
         except OSError:
             return None  # reported by runs.check_checkpoints
+
         folder = runs.make_folder(self.runs_dir, self.spec.name, job)
         text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
         return RunChoice(folder, text, earlier_attempts=attempts)
@@ -221,7 +237,10 @@ class CommandRun(StoredRun):
         """Return the arguments that have the same text as then, and differ only in the content of their file."""
         if record.identity is None:
             return ()
-        pairs = ((self.command.invocation.identity.words[at], record.identity.words[at]) for at in changed.words)
+        pairs = (
+            (self.command.invocation.identity.words[position], record.identity.words[position])
+            for position in changed.words
+        )
         return tuple(now.text for now, before in pairs if now.hidden(record.folder.job).text == before.text)
 
     def _is_incidental(self, changed: Differences) -> bool:
@@ -245,7 +264,7 @@ class CommandRun(StoredRun):
 
     @property
     def is_live(self) -> bool:
-        """A replacement may start while its predecessor is still saving, so wait for that."""
+        """Whether the run is live. If this command replaces one that is still saving, wait for that first."""
         deadline = time.monotonic() + self.command.spec.preempt.grace_s
         is_predecessor = self.command.resume is not None or self.command.has_launched(self.folder)
         if is_predecessor and self.state == JobState.STOPPING and _is_live(self.folder, self.command):
@@ -271,25 +290,29 @@ class CommandRun(StoredRun):
     def deleted(self) -> list[str]:
         recorded = sources.read(sources.locate(self.folder.root, 0))
         outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
+        # A folder that zrun itself has moved aside was not deleted.
         aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
         outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, aside))]
         return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
 
 
 def _is_live(folder: RunFolder, command: Command) -> bool:
+    """Whether the run still has processes. Asks its coordinator, then Slurm, and then the supervisor's lock."""
     run = StoredRun(folder)
     if run.state in FINAL:
         return False
     if coordinator_responds(folder):
         return True
-    of = run.slurm
-    elsewhere = of is not None and (command.slurm is None or of.id != command.slurm.id)
-    if of and elsewhere and (running := slurm_job.is_running(of)) is not None:
+
+    run_job = run.slurm
+    elsewhere = run_job is not None and (command.slurm is None or run_job.id != command.slurm.id)
+    if run_job and elsewhere and (running := slurm_job.is_running(run_job)) is not None:
         return running  # also right where locks are not shared
+
     # A file server keeps the lock of a failed machine for a while, but a live first node would have answered.
-    way = backend.read(folder)
+    run_backend = backend.read(folder)
     has_started = run.state not in ("", JobState.PENDING)
-    has_its_port = bool(command.port) and command.port in (way.port, way.referral_port)
+    has_its_port = bool(command.port) and command.port in (run_backend.port, run_backend.referral_port)
     return is_supervised(folder) and not (has_started and command.slurm is None and has_its_port)
 
 
@@ -303,10 +326,18 @@ def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> Jo
 
 
 def _was_deleted(output: Path, runs_dir: Path) -> bool:
-    """Only beside the runs, and on their file system. Elsewhere it may have gone with its node or container."""
+    """Whether an output folder is missing because someone has deleted it.
+
+    That is assumed only beside the runs, and on their file system. Elsewhere it may have gone with its node or
+    container.
+    """
     with suppress(OSError):
-        left = next(one for one in (output, *output.parents) if one.exists())
-        return left != output and left.is_relative_to(runs_dir.parent) and left.stat().st_dev == runs_dir.stat().st_dev
+        nearest = next(path for path in (output, *output.parents) if path.exists())
+        return (
+            nearest != output
+            and nearest.is_relative_to(runs_dir.parent)
+            and nearest.stat().st_dev == runs_dir.stat().st_dev
+        )
     return False
 
 

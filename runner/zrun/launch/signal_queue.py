@@ -9,10 +9,13 @@ from typing import Any, Self
 
 
 class SignalQueue:
-    """Context manager that queues the given signals. Signals ignored at startup (nohup) stay ignored."""
+    """Context manager that queues the given signals. Signals ignored at startup (nohup) stay ignored.
+
+    The handler appends the signal to a list, and writes to a pipe that wakes `wait`.
+    """
 
     def __init__(self, numbers: Iterable[int]) -> None:
-        self._numbers = [n for n in numbers if signal.getsignal(n) is not signal.SIG_IGN]
+        self._numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
         self._before: dict[int, Any] = {}
         self._pending: list[int] = []
         self._woken = self._wake = -1
@@ -43,5 +46,5 @@ class SignalQueue:
             ready, _, _ = select.select([self._woken], [], [], timeout_s)
             if ready:
                 os.read(self._woken, 4096)
-        came, self._pending = self._pending, []
-        return came
+        received, self._pending = self._pending, []
+        return received

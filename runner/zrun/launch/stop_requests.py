@@ -18,8 +18,8 @@ def to_numbers(names: Iterable[str]) -> frozenset[int]:
 
 def passing_on(number: int) -> Request:
     """Return the request that ends the job, and gives this signal to a script that zrun does not save for."""
-    what = "stop" if number in {signal.SIGINT, signal.SIGQUIT} else "preempt"
-    return what, {"signal": signal.Signals(number).name.removeprefix("SIG")}
+    action = "stop" if number in {signal.SIGINT, signal.SIGQUIT} else "preempt"
+    return action, {"signal": signal.Signals(number).name.removeprefix("SIG")}
 
 
 def can_save(status: JobStatus) -> bool:
@@ -37,17 +37,20 @@ def read_save_times(status: JobStatus) -> SaveTimes | None:
 
 
 def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_script_saved: bool = False) -> str:
-    """Promise no save that does not fit. If a scheduler cuts the grace period short, promise only a measured one."""
-    what, body = request
+    """Say what the request will do. `times` is None if zrun does not save for the script.
+
+    Promise no save that does not fit. If a scheduler cuts the grace period short, promise only a measured one.
+    """
+    action, body = request
     exiting = f"exiting with code {int(Exit.PREEMPTED)}"
     if times is None:
         sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
-        if what == "preempt" and has_script_saved and "signal" not in body:  # only SIGTERM waits
+        if action == "preempt" and has_script_saved and "signal" not in body:  # only SIGTERM waits
             sending = f"waiting for a save if one is due soon, {sending}"
-        return f"preempting: {sending}, then {exiting}" if what == "preempt" else f"stopping: {sending}"
+        return f"preempting: {sending}, then {exiting}" if action == "preempt" else f"stopping: {sending}"
 
     left_s = min(grace_s, body.get("killed_in_s", grace_s))
     if not times.fits(left_s) or (left_s < grace_s and not times.save_s):
-        doing = "preempting" if what == "preempt" else "stopping"
+        doing = "preempting" if action == "preempt" else "stopping"
         return f"{doing}: the {left_s:.0f} s left may not be enough for a save"
-    return f"preempting: saving, then {exiting}" if what == "preempt" else "stopping after a save"
+    return f"preempting: saving, then {exiting}" if action == "preempt" else "stopping after a save"

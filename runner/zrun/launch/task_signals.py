@@ -2,6 +2,9 @@
 
 Depending on its configuration, Slurm signals every process of a step, or only each task's first one, which is now zrun.
 A script that has got a warning directly does not get it again (watch/rank/sigterm.py).
+
+A *warning* is a signal such as SIGUSR1 that announces the time limit. A script may handle it to save and requeue
+itself.
 """
 
 import os
@@ -46,14 +49,17 @@ class TaskSignals:
         return f"the script has no handler for {name} at this moment, so it will not requeue the job itself"
 
     def pass_on_term(self) -> None:
-        """After a warning, the job is stopping already, so its agent sends no SIGTERM. A script may wait for that."""
+        """Send SIGTERM to a script that has been warned.
+
+        After a warning, the job is stopping already, so its agent sends no SIGTERM. A script may wait for that.
+        """
         if self._has_warned and (script := self._find_script()) is not None:
             self._has_warned = False  # SIGTERM comes both from Slurm and from the command above a launch
             with suppress(OSError):
                 os.kill(script, signal.SIGTERM)
 
     def _find_script(self) -> int | None:
-        """The rank may be a worker that the script has started."""
+        """Return the pid of the script's topmost process. The rank may be a worker that the script has started."""
         lineage = [self._rank_pid, *procfs.ancestors(self._rank_pid)]
-        of_script = list(takewhile(lambda pid: env.TASK.encode() in procfs.environ(pid), lineage))
-        return of_script[-1] if of_script else None
+        script_pids = list(takewhile(lambda pid: env.TASK.encode() in procfs.environ(pid), lineage))
+        return script_pids[-1] if script_pids else None

@@ -12,10 +12,13 @@ from zrun.client.lookup import find, find_training
 
 
 def job_command(function: Callable[..., int]) -> click.Command:
-    """Make a command that passes the Target of JOB and --coordinator first. A parameter `as_json` gets --json.
+    """Turn `function(target, ...)` into a command that takes JOB and --coordinator, and looks up that Target.
 
-    The id of a tool's job stands for the launch that is running below it. With --json it does not, because a program
-    that polls would take the end of that launch for the end of the tool.
+    A function with a parameter `as_json` also gets --json.
+
+    A job may run a tool, such as a shell script, whose launches are jobs of their own. The id of the tool's job then
+    stands for the launch that is running below it. With --json it does not, because a program that polls would take the
+    end of that launch for the end of the tool.
     """
     return _make_command(function, follows_launch=True)
 
@@ -33,6 +36,6 @@ def _make_command(function: Callable[..., int], *, follows_launch: bool) -> clic
 
     command = click.command()(job_argument(with_target))
     coordinator_option(command)
-    if "as_json" in inspect.signature(function).parameters.keys() - {one.name for one in command.params}:
+    if "as_json" in inspect.signature(function).parameters.keys() - {parameter.name for parameter in command.params}:
         json_option(command)
     return command

@@ -27,7 +27,11 @@ _PARALLEL_QUERIES: Final = 16
 
 
 class RunCatalog:
-    """The user's registered runs, and `selected`, which need not be registered. All methods block."""
+    """Lists and queries the user's registered runs, and `selected`, which need not be registered. All methods block.
+
+    A live run is queried at its coordinator. Any other is opened as an ArchivedRun, which stays in a cache until the
+    run's files change.
+    """
 
     def __init__(self, selected: Target | None, log: FilteringBoundLogger) -> None:
         self.secrets: set[str] = set()
@@ -45,8 +49,8 @@ class RunCatalog:
         runs = list(self._runs().values())
         with ThreadPoolExecutor(_PARALLEL_QUERIES) as pool:
             if words.strip():
-                found = pool.map(lambda run: self._matches(run[0], words), runs)
-                runs = [run for run, matching in zip(runs, found, strict=True) if matching]
+                match_flags = pool.map(lambda run: self._matches(run[0], words), runs)
+                runs = [run for run, matching in zip(runs, match_flags, strict=True) if matching]
             shown = runs[skip : skip + limit]
             jobs = list(pool.map(lambda run: _summary(run[0], run[1], self._read_command(run[0])), shown))
         add_disk_use(jobs, "run_dir")
@@ -64,6 +68,7 @@ class RunCatalog:
             except (UnreachableError, NotAllowedError):  # another job's coordinator may have the port by now
                 if target.coordinator:
                     raise
+
         if target.folder is None or not (target.folder.journal.exists() or slurm_record.read(target.folder)):
             raise UnreachableError(
                 f"{target.job} has no journal in its run directory", f"see `zrun describe {target.job}`"

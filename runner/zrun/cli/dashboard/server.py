@@ -95,6 +95,7 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
         return catalog.page(catalog.find(job))
 
     async def events(names: list[str], allowed: Callable[[], bool]) -> Events:
+        """Poll the pages of these jobs, and yield each part of a page that has changed."""
         targets: dict[str, Target] = {}
         sent: dict[tuple[str, str], str] = {}
         while not stopping.is_set() and allowed():
@@ -107,11 +108,13 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
                     if (name, "now") in sent:
                         return  # the browser shows that its data is stale, and reconnects
                     continue  # the request for the page reports the error
+
                 for kind in ("story", "now"):
                     data = json.dumps(current[kind], separators=(",", ":"))
                     if sent.get((name, kind)) != data:
                         sent[name, kind] = data
                         yield event(kind, data)
+
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), POLL_S)
 

@@ -39,30 +39,37 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
         status = target.status_json()
     except ZrunError:
         status = target.verdict_json()
+
     spec = read_json(folder.spec_json)
     stored = decode(StoredSpec, spec)
-    own = stored["env"]
-    declared = [*stored["secrets"], *(one["url_secret"] for one in stored["notify"]), env.TOKEN]
+    job_variables = stored["env"]
+    declared = [*stored["secrets"], *(notifier["url_secret"] for notifier in stored["notify"]), env.TOKEN]
     scrubber = Scrubber([read_token(folder), *env.select(declared).values()])
     prepared = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
-    for variables in (env.snapshot(), own, read_json(folder.root / "env.json"), *prepared):
+    for variables in (env.snapshot(), job_variables, read_json(folder.root / "env.json"), *prepared):
         scrubber.learn_variables(variables)
-    shown = {name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in own.items()}
+
+    shown = {name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in job_variables.items()}
     documents = {"verdict.json": status, "spec.json": spec | {"env": shown}, "versions.json": _versions()}
     texts = {name: json.dumps(value, indent=2) + "\n" for name, value in documents.items()}
     for path, limit in _select(folder, decode_status(status)["incidents"], lines):
+        # A link could lead out of the run directory.
         if path.is_file() and path.resolve() == folder.root.resolve() / path.relative_to(folder.root):
             texts[str(path.relative_to(folder.root))] = _tail(path, limit)
+
+    # A secret that is recognized in one file is removed from all.
     for text in texts.values():
         scrubber.learn_text(text)
     return {name: scrubber.scrub(text) for name, text in texts.items()}
 
 
 def _select(folder: RunFolder, incidents: list[IncidentSummary], lines: int) -> Iterator[tuple[Path, int | None]]:
-    ranks = {*range(_FIRST_RANKS), *(one["rank"] for one in incidents if one["rank"] is not None)}
+    """Yield each file to include, with the number of its last lines to keep, or None for no such limit."""
+    ranks = {*range(_FIRST_RANKS), *(incident["rank"] for incident in incidents if incident["rank"] is not None)}
     nodes = {*sorted(filter(Path.is_dir, folder.root.glob("node-*")))[:_FIRST_RANKS]}
-    nodes |= {folder.node(one["node"]) for one in incidents if one["node"]}
+    nodes |= {folder.node(incident["node"]) for incident in incidents if incident["node"]}
     attempts = _first_and_newest(sorted(log_files.attempts(folder)))
+
     yield folder.events, None
     for place in _first_and_newest(sorted(folder.root.glob("incidents/*"))):
         yield from ((path, None) for path in sorted(place.rglob("*")) if path.suffix in (".json", ".txt"))
@@ -77,19 +84,21 @@ def _first_and_newest(items: list[Any]) -> list[Any]:
 
 
 def _tail(path: Path, lines: int | None) -> str:
-    """Return whole lines only: a cut could leave the end of a secret."""
+    """Return the end of a file, in whole lines only: a cut could leave the end of a secret."""
     try:
         with path.open("rb") as file:
             start = file.seek(max(0, os.fstat(file.fileno()).st_size - _LARGEST_FILE))
-            found = file.read(_LARGEST_FILE).splitlines(keepends=True)[1 if start else 0 :]
+            whole_lines = file.read(_LARGEST_FILE).splitlines(keepends=True)[1 if start else 0 :]
     except OSError as error:
         return f"not readable: {error.strerror}\n"
-    return b"".join(found[-lines:] if lines else found).decode("utf-8", "replace")
+    return b"".join(whole_lines[-lines:] if lines else whole_lines).decode("utf-8", "replace")
 
 
 def _versions() -> dict[str, Any]:
     """Describe this machine and interpreter, which may differ from the ranks'."""
-    installed = {one.name: one.version for one in metadata.distributions() if _PACKAGES.fullmatch(one.name or "")}
+    installed = {
+        package.name: package.version for package in metadata.distributions() if _PACKAGES.fullmatch(package.name or "")
+    }
     return {
         "zrun": describe_version(),
         "python": platform.python_version(),

@@ -28,21 +28,21 @@ class OnlyCopy:
 
 def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyCopy]:
     """Look among the paths that are about to be `deleted`, which leave out pins and links' targets. Raises OSError."""
-    found = []
+    copies = []
     if read_state(folder) != JobState.SUCCEEDED:
         for directory in _checkpoint_directories(folder, deleted):
             step = newest_complete(directory)
             if step:  # step 0 holds no training
                 names = [saved.path.name for saved in scan(directory, tensors=False) if saved.step == step]
-                found += [_measure("checkpoint", directory / name, step, deleted) for name in names]
+                copies += [_measure("checkpoint", directory / name, step, deleted) for name in names]
             for draft, layout in drafts.find_finished(directory):
-                found.append(_measure("checkpoint", directory / draft.folder.name, layout.manifest.step, deleted))
-    found.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
-    return [one for one in found if one.files]
+                copies.append(_measure("checkpoint", directory / draft.folder.name, layout.manifest.step, deleted))
+    copies.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
+    return [copy for copy in copies if copy.files]
 
 
 def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> list[Path]:
-    """There are several if `checkpoint.dir` was changed at a resume."""
+    """Return the checkpoint directories among `deleted`. A resume may have changed `checkpoint.dir`."""
     files = (path for path in deleted if path.name == MANIFEST or drafts.has_draft_name(path.parent))
     relative = (path.relative_to(folder.root) for path in files)
     in_use = (path for path in relative if {CONTROL, _PRESERVED}.isdisjoint(path.parts))

@@ -27,7 +27,7 @@ _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """`paths` lists a folder after its contents. `spared` maps what stays to the reason."""
+    """The plan for deleting one run. `paths` has each folder after its contents. `spared` says why a path stays."""
 
     folder: RunFolder
     paths: list[Path]
@@ -43,6 +43,7 @@ class Removal:
             try:
                 path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
             except OSError as error:
+                # After an error, a folder that is not empty is no news.
                 if not errors or error.errno != errno.ENOTEMPTY:
                     errors.append(f"{path}: {error.strerror}")
         return errors
@@ -74,13 +75,17 @@ def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
 
 
 def plan_removal(folder: RunFolder) -> Removal:
-    """Raises OSError if part of the directory is unreadable, because it may hold a pin."""
+    """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
     paths = list(_walk(folder.root, spared))
     staying = {parent for path in spared for parent in path.parents} | (set(_identity(folder)) if spared else set())
+
+    # These go last, so that commands still find a run whose deletion has failed.
     last = (*_identity(folder), folder.root)
     paths = sorted((path for path in (*paths, folder.root) if path not in staying), key=lambda path: path in last)
-    sizes = {(found.st_dev, found.st_ino): found.st_blocks * 512 for found in map(os.lstat, paths)}
+
+    # Hard links count once.
+    sizes = {(stat.st_dev, stat.st_ino): stat.st_blocks * 512 for stat in map(os.lstat, paths)}
     return Removal(folder, paths, sum(sizes.values()), {path: why for path, why in spared.items() if why})
 
 
@@ -90,7 +95,10 @@ def _identity(folder: RunFolder) -> tuple[Path, ...]:
 
 
 def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = frozenset()) -> Iterator[Path]:
-    """A pin also holds for a checkpoint of its name that was moved aside, into the control folder."""
+    """Yield the deletable paths below `directory`, contents first, and add the others to `spared`.
+
+    A pin also holds for a checkpoint of its name that was moved aside, into the control folder.
+    """
     if (pins := directory / CONTROL / "pins").is_dir():
         pinned = frozenset(pin.stem for pin in pins.iterdir())
     for entry in sorted(directory.iterdir()):

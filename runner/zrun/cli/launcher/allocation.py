@@ -40,15 +40,19 @@ def fit_to_allocation(spec: JobSpec) -> JobSpec:
             "in the batch script, run `exec zrun launch --on slurm FILE` without srun",
         )
     slurm_job.gpus_from_tasks()  # refuse an unusable layout before a run is created
+
     count = slurm_job.node_count()
-    most = spec.nodes_max + spec.placement.spares
+    max_nodes = spec.nodes_max + spec.placement.spares
     if 0 < count < spec.nodes_min:
         text = f"the job needs {spec.nodes_min} nodes, but this Slurm allocation has {count}"
         raise UsageError(
             text, f"request --nodes={spec.nodes_min}, or launch outside the allocation to submit a new one"
         )
-    if count > most:
-        console.say(f"zrun: warning: the job uses {most} of {count} allocated nodes; `--set nodes={count}` uses all")
+    if count > max_nodes:
+        console.say(
+            f"zrun: warning: the job uses {max_nodes} of {count} allocated nodes; `--set nodes={count}` uses all"
+        )
+
     placement = msgspec.structs.replace(spec.placement, wait_s=spec.placement.wait_s or NODE_WAIT_S)
     return msgspec.structs.replace(spec, placement=placement)
 
@@ -57,16 +61,22 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
     """If a node's hardware made the job fail, have Slurm run it again without that node."""
     verdict = read_verdict(folder)
     job = slurm_job.from_env()
-    last = last_incident(verdict)
-    if job is None or last["class"] != "hardware" or not last["node"]:
+    last_fault = last_incident(verdict)
+    if job is None or last_fault["class"] != "hardware" or not last_fault["node"]:
         return
+
     furthest = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
-    blamed = {one["node"] for one in verdict["incidents"] if one["class"] == "hardware" and one["attempt"] >= furthest}
+    blamed = {
+        incident["node"]
+        for incident in verdict["incidents"]
+        if incident["class"] == "hardware" and incident["attempt"] >= furthest
+    }
     if len(blamed) > MAX_REQUEUES_WITHOUT_PROGRESS:
         console.say(f"zrun: not requeuing the job: it failed on {len(blamed)} nodes without progress")
         return
-    console.say(f"zrun: requeuing Slurm job {job.id} without {last['node']}")
-    if error := slurm_job.requeue_without(job, last["node"]):
+
+    console.say(f"zrun: requeuing Slurm job {job.id} without {last_fault['node']}")
+    if error := slurm_job.requeue_without(job, last_fault["node"]):
         console.say(f"zrun: that failed: {error}")
 
 
@@ -77,16 +87,18 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
     """
     if code == Exit.FAILED:
         requeue_after_hardware_fault(folder)
-    best = 0
+
+    highest_step = 0
     stalled = 0
     for attempt in read_verdict(folder)["attempts"]:
         reached = attempt["last_step"] or 0
         has_no_steps = attempt["first_step"] == 0
-        if reached > best or has_no_steps:
-            best = max(best, reached)
+        if reached > highest_step or has_no_steps:
+            highest_step = max(highest_step, reached)
             stalled = 0
         elif attempt["outcome"] == "preempted":
             stalled += 1
+
     if code != Exit.PREEMPTED or stalled < MAX_REQUEUES_WITHOUT_PROGRESS:
         return code
     console.say(
@@ -104,6 +116,7 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
         )
     if on == "slurm":
         return Backend(_first_node(), command(agents) if agents else tuple(shlex.split(AGENTS)), term_stops=True)
+
     if on == "ssh":
         from zrun.launch.supervisor import ssh
 
@@ -118,6 +131,7 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
 
         ssh.check(hosts, version("zrun"))
         return Backend(host, hosts=tuple(hosts))
+
     if agents:
         return Backend(find_local_address(ANYWHERE), command(agents))
     return Backend(_only_node())
@@ -125,19 +139,21 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
 
 def restore_backend(folder: RunFolder) -> Backend:
     """Return the backend for a resumed run. Raises UsageError for a Slurm run outside an allocation."""
-    before = read(folder)
-    if before == Backend(before.host):
+    previous = read(folder)
+    # The run had one machine, which need not be this one.
+    if previous == Backend(previous.host):
         return Backend(_only_node())
-    if not before.term_stops:
-        return before
-    if before.port:
+    # Only a run under Slurm has `term_stops`.
+    if not previous.term_stops:
+        return previous
+    if previous.port:
         raise UsageError(f"srun started {folder.job} with a command on each node", repeat_command(folder.job, 2))
     if slurm_job.from_env() is None:
         raise UsageError(
             f"{folder.job} ran on Slurm and must be resumed inside an allocation",
             f"`zrun launch --on slurm --resume={folder.job} FILE` submits it",
         )
-    return replace(before, host=_first_node())
+    return replace(previous, host=_first_node())
 
 
 def _first_node() -> str:

@@ -23,11 +23,15 @@ def ranks_at_prompt(status: JobStatus) -> list[int]:
 
 @dataclass(slots=True)
 class _Prompt:
+    """The conversation with one rank's debugger."""
+
     rank: int
     channel: DebugChannel
     unshown: str = ""
     request: str = ""
+    """The id of the rank's pending request for a line of input, if any."""
     left_at: float = math.inf
+    """When the rank continued. It is infinite while the rank is in the debugger."""
 
     def receive(self, now: float) -> None:
         for message in self.channel.receive():
@@ -38,7 +42,12 @@ class _Prompt:
 
 
 class DebugConsole:
-    """Reads the descriptor `stdin` only while a rank waits for a line."""
+    """Connects the terminal to the ranks that are at a breakpoint.
+
+    `update` opens a channel to each such rank, and `poll` relays text. The lowest waiting rank gets the terminal, and
+    keeps it until it has been out of the debugger for SWITCH_AFTER_S. The others' output is held back meanwhile. The
+    descriptor `stdin` is read only while a rank waits for a line.
+    """
 
     def __init__(self, folder: RunFolder, output: TextIO, stdin: int = 0) -> None:
         self._folder = folder
@@ -79,10 +88,13 @@ class DebugConsole:
             self._keepalive_at = now
             for prompt in waiting:
                 prompt.channel.send()
+
         if self._current is None or now - self._current.left_at >= SWITCH_AFTER_S:
             self._current = waiting[0] if waiting else None
         if (current := self._current) is None:
             return
+
+        # An unfinished line is shown only once it proves to be the prompt.
         lines, newline, current.unshown = current.unshown.rpartition("\n")
         text = lines + newline
         if current.request and current.unshown:
@@ -90,12 +102,13 @@ class DebugConsole:
             current.unshown = ""
         before_output()
         print(text, end="", file=self._output, flush=True)
+
         if current.request and (line := self._read_line()) is not None:
             current.channel.send(reply=current.request, line=line)
             current.request = ""
 
     def _in_foreground(self) -> bool:
-        """A background process that reads its terminal is stopped."""
+        """Whether this process may read its input. A background process that reads its terminal is stopped."""
         try:
             return os.tcgetpgrp(self._stdin) == os.getpgrp()
         except OSError:

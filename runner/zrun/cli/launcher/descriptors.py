@@ -1,4 +1,8 @@
-"""Finds the descriptors that zrun's caller has opened for the command, and offers them to its rank."""
+"""Finds the descriptors that zrun's caller has opened for the command, and offers them to its rank.
+
+A command may use descriptors, as in `3<data` or `--config <(...)`. Its rank is started by the shim, and so does not
+inherit them. The offer also has the position of each input file, and lists the pipes that can be read only once.
+"""
 
 import fcntl
 import os
@@ -24,6 +28,7 @@ def offer(words: Sequence[str]) -> None:
         return
     if len(numbers) > MOST:
         raise UsageError(f"zrun has inherited {len(numbers)} descriptors, and can pass on only {MOST}")
+
     positions = []
     streams = []
     for number in numbers:
@@ -35,28 +40,30 @@ def offer(words: Sequence[str]) -> None:
         elif stat.S_ISREG(os.fstat(number).st_mode):
             with suppress(OSError):  # it was opened only as a path
                 positions.append((number, os.lseek(number, 0, os.SEEK_CUR)))
+
     Offer(f"zrun-descriptors-{secrets.token_hex(8)}", numbers, positions, streams).export()
 
 
 def _inherited() -> list[int]:
-    """Python makes none of its own descriptors inheritable."""
-    found = []
+    """Return the descriptors from the caller, other than the standard streams. Python's own are not inheritable."""
+    numbers = []
     for number in sorted(int(entry.name) for entry in Path("/proc/self/fd").iterdir()):
         with suppress(OSError):  # that of the listing itself
             if number > 2 and os.get_inheritable(number):
-                found.append(number)
-    return found
+                numbers.append(number)
+    return numbers
 
 
 def _keep_in_memory(number: int) -> bool:
-    """Replace a pipe with a file of its content, if its writer has finished, as that of `<(envsubst < a.json)` has.
+    """Replace a pipe with a file of its content, if its writer has finished. Return whether it was replaced.
 
-    A restart can then read it again, and the next command can compare it.
+    That is the case with `<(envsubst < a.json)`. A restart can then read it again, and the next command can compare it.
     """
     hang_up = select.poll()
     hang_up.register(number, select.POLLHUP)
     if not hang_up.poll(_WRITER_ENDS_S * 1000):
         return False
+
     with os.fdopen(anonymous_file("substitution"), "wb") as copy:
         while data := os.read(number, 1 << 16):
             copy.write(data)

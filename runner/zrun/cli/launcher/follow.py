@@ -57,8 +57,11 @@ GONE_AFTER_S: Final = 3.0
 REPLACED_WITHIN_S: Final = 60.0
 """The same while the agent lives, which starts another supervisor."""
 STOP_FILE_S: Final = 5.0
+"""Under Slurm, how often to look for a stop request in the run directory."""
 DRAIN_S: Final = 2.0
+"""After the job's end, the longest time spent on the ranks' remaining output."""
 RESTORE_S: Final = 3.0
+"""How much longer to wait for the verdict of a run whose directory was deleted."""
 QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
 SLOW_STAGE_S: Final = 5.0
@@ -71,7 +74,17 @@ _ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 @dataclass(slots=True)
 class Viewer:
-    """Follows one job. If `owner` is set, Ctrl-C and SIGTERM act on the job; otherwise they only end the viewer."""
+    """Follows one job. If `owner` is set, Ctrl-C and SIGTERM act on the job; otherwise they only end the viewer.
+
+    `run` starts the supervisor if asked to, and enters the loop in `_follow`. Each turn handles signals and prints the
+    ranks' new lines. Less often, it polls the job's status and shows what is new in it. A final state leads to `_end`,
+    which prints the verdict.
+
+    A signal becomes a pending request, which is sent at each poll until the coordinator accepts it.
+
+    A *stage* is a state with its reason. A recovery passes through several stages, which all repeat its cause. The
+    viewer prints the cause once, and holds back the stages after it, so that a quick recovery takes few lines.
+    """
 
     target: Target
     owner: bool
@@ -139,6 +152,7 @@ class Viewer:
                 self._debugger = DebugConsole(self.target.folder, sys.stderr if self.as_json else sys.stdout)
         if self.continued:
             self._skip_past(self.target.read_verdict())
+
         handled = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals, *self.passed_signals}
         if self.task is not None:
             handled.update(WARNINGS)
@@ -203,30 +217,34 @@ class Viewer:
         return Exit.DONE
 
     def _follow(self, signals: SignalQueue) -> int:
-        look_at = 0.0
+        next_poll_at = 0.0
         while True:
             for number in signals.wait(0.1):
                 code = self._on_signal(number)
                 if code is not None:
                     return code
+
             now = time.monotonic()
             self._display.show_new_lines()
             if self.streams is not None:
                 self.streams.keep_awake(now)
             if self._debugger is not None:
                 self._debugger.poll(now, self._display.progress.clear)
-            if now < look_at:
+
+            if now < next_poll_at:
                 continue
-            look_at = now + (POLL_S if self.owner else 4 * POLL_S)
+            next_poll_at = now + (POLL_S if self.owner else 4 * POLL_S)
             self._send_request()
             answer = self._poll_status(now)
             if answer is None:
                 continue
+
             status = decode_status(answer)
             self._save_times = stop_requests.read_save_times(status)
             if self.task is not None:
                 self.task.update(status)
             self._has_script_saved = status["script_checkpoint"] is not None
+
             self._show(status, now)
             self._look_for_stop(status, now)
             watch = self.join_watch if status["state"] == JobState.PENDING else None
@@ -282,6 +300,7 @@ class Viewer:
         return None
 
     def _on_interrupt(self) -> int | None:
+        """Handle Ctrl-C: the first stops the job gracefully, the second at once, and the third ends the viewer."""
         self._interrupts += 2 if self._at_prompt() and not self._interrupts else 1  # a paused rank cannot save
         if self._interrupts > 2:
             self._print_message("exiting; an immediate stop was requested")
@@ -294,34 +313,37 @@ class Viewer:
         return None
 
     def _request(self, request: stop_requests.Request, message: str) -> None:
-        """Announce a signal once, although it may come twice, or reach a launch below this job too."""
+        """Send the request for a signal, and print `message` with what will happen in the place of its `{}`.
+
+        A signal is announced once, although it may come twice, or reach a launch below this job too.
+        """
         is_repeated = request == self._last_request
         self._pending_request = self._last_request = request
         self._send_request()  # first, because Slurm or a stalled run directory may delay the rest
 
-        what, body = request
+        action, body = request
         if not self._interrupts and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
-            request = self._pending_request = (what, body | {"killed_in_s": killed_in_s})
+            request = self._pending_request = (action, body | {"killed_in_s": killed_in_s})
             self._send_request()
 
         if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
-            grace_s = self._grace_s(what)
+            grace_s = self._grace_s(action)
             plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
             self._print_message(message.format(plan))
 
-    def _grace_s(self, what: str) -> float:
+    def _grace_s(self, action: str) -> float:
         """The time that the job itself allows for a request. It is unknown without a run directory."""
         spec = read_spec(self.target.folder)
-        grace_s = spec["preempt"]["grace_s"] if what == "preempt" else spec["stop_grace_s"]
+        grace_s = spec["preempt"]["grace_s"] if action == "preempt" else spec["stop_grace_s"]
         return grace_s or math.inf
 
     def _send_request(self) -> None:
         """Send the pending request. It is retried at each poll until the coordinator accepts it."""
         if not self._pending_request:
             return
-        what, body = self._pending_request
+        action, body = self._pending_request
         try:
-            self._get_client().send_command(self.target.job, what, body, by=self._requested_by)
+            self._get_client().send_command(self.target.job, action, body, by=self._requested_by)
         except UsageError:
             pass  # the job has already finished, which the status will show
         except (NotAllowedError, NotFoundError):
@@ -352,6 +374,7 @@ class Viewer:
         return status
 
     def _handle_outage(self, now: float) -> dict[str, Any] | None:
+        """Report that the coordinator does not answer, and return the verdict if the job has finished meanwhile."""
         if (written := self._final_verdict()) is not None:
             return written
         if self._unreachable_since is None:
@@ -360,12 +383,15 @@ class Viewer:
             self._print_message(f"the coordinator does not answer; waiting for it{or_slurm}")
         if cause := self.target.crash_loop():
             self._display.notice(cause)
+
         folder = self.target.folder
-        alone = folder is not None and not self.target.coordinator and not is_supervised(folder)
+        is_unsupervised = folder is not None and not self.target.coordinator and not is_supervised(folder)
         if self._supervisor is not None:
             self._supervisor.poll()
-        patience_s = REPLACED_WITHIN_S if folder is not None and alone and living_children(folder) else GONE_AFTER_S
-        if folder is not None and alone and now - self._unreachable_since >= patience_s:
+        patience_s = (
+            REPLACED_WITHIN_S if folder is not None and is_unsupervised and living_children(folder) else GONE_AFTER_S
+        )
+        if folder is not None and is_unsupervised and now - self._unreachable_since >= patience_s:
             if self.outside_allocation:
                 raise UnreachableError(f"{self.target.job}: its first node does not answer")
             raise ZrunError(
@@ -376,8 +402,8 @@ class Viewer:
 
     def _final_verdict(self) -> dict[str, Any] | None:
         """Return the contents of verdict.json, if they say that the job has finished."""
-        written = self.target.verdict_json()
-        return written if decode_status(written)["state"] in FINAL else None
+        verdict_json = self.target.verdict_json()
+        return verdict_json if decode_status(verdict_json)["state"] in FINAL else None
 
     # --- output
 
@@ -399,6 +425,7 @@ class Viewer:
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
             self._show_state(status, incident, now)
+
         for text in collect_notices(status):
             self._display.notice(text)
         if promise := self._resume_notice.update(status, now):
@@ -431,6 +458,7 @@ class Viewer:
         self._doubt_since = began if is_incomplete else None
         if self._doubt_since is not None and now - began < SLOW_STAGE_S:
             return
+
         before = self._last_state
         self._last_state = (state, reason)
         if before != self._last_state:
@@ -448,6 +476,7 @@ class Viewer:
                 self._held = (now, state, rest) if rest else None
             elif rest or state != before[0]:
                 self._print_state(state, rest)
+
         if self._held is not None and now - self._held[0] >= SLOW_STAGE_S:
             self._print_state(*self._held[1:], age_s=now - self._held[0])
             self._held = None
@@ -460,15 +489,15 @@ class Viewer:
 
     def _is_new_cause(self, incident: IncidentSummary) -> bool:
         """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
-        what: tuple[Any, ...] = (incident["id"], incident["attempt"])
+        identity: tuple[Any, ...] = (incident["id"], incident["attempt"])
         if incident["paths"]:
-            what += ("paths",)
+            identity += ("paths",)
         elif incident["class"] != FaultClass.HANG:  # a hang's stacks come late
-            what += (incident["exception"], incident["signal"], incident["where"])
-        causes = {(*what, rank) for rank in incident["ranks"]} or {(*what, incident["node"])}
-        new = self._shown_causes.isdisjoint(causes)
+            identity += (incident["exception"], incident["signal"], incident["where"])
+        causes = {(*identity, rank) for rank in incident["ranks"]} or {(*identity, incident["node"])}
+        is_new = self._shown_causes.isdisjoint(causes)
         self._shown_causes |= causes
-        return new
+        return is_new
 
     def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
         """Announce a pause once it has lasted, and again only if its suspects or their source line change."""
@@ -502,21 +531,25 @@ class Viewer:
             time.sleep(0.1)
         while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
             time.sleep(0.1)
-        written = without_deleted(self._final_verdict() or answer, self.target.folder)
-        verdict = decode_status(written)
+
+        verdict_json = without_deleted(self._final_verdict() or answer, self.target.folder)
+        verdict = decode_status(verdict_json)
         self._display.progress.clear()
+
         folder = self.target.folder
         record = command_record.read(folder.root) if folder and verdict["state"] == JobState.PREEMPTED else None
         if record is not None and record.has_twin:  # the command alone does not say which run it means
             verdict["hint"] = repeat_command(self.target.job, len(verdict["nodes"]))
-            written = written | {"hint": verdict["hint"]}
+            verdict_json = verdict_json | {"hint": verdict["hint"]}
         if folder is not None and verdict["state"] == JobState.PREEMPTED and backend.read(folder).is_slurm_job_file:
             verdict["hint"] = "the job resumes by itself if Slurm requeues it; otherwise submit it again"
-            written = written | {"hint": verdict["hint"]}
+            verdict_json = verdict_json | {"hint": verdict["hint"]}
+
         if self.gives_way is None or not self.gives_way():
             self._print_verdict(verdict)
             if self.as_json:
-                console.put_json(written)
+                console.put_json(verdict_json)
+
         if folder is not None and self.owner:
             if self._supervisor is not None and self._supervisor.poll() is None:
                 self._supervisor.terminate()
@@ -525,6 +558,7 @@ class Viewer:
             wait_for_end(folder)
             if self._supervisor is not None:
                 self._supervisor.poll()
+
         code = self._exit_code(verdict)
         return code if self.streams is None else self.streams.finish(code, signals)
 
@@ -543,7 +577,7 @@ class Viewer:
             self._display.say(text, None if index else console.STATE_STYLE.get(verdict["state"]))
 
     def _awaits_restored_verdict(self) -> bool:
-        """The script may have deleted the run directory just before its end."""
+        """Whether verdict.json is still to be restored. The script may have deleted the run directory at its end."""
         alive = self._supervisor is not None and self._supervisor.poll() is None
         return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
 
@@ -586,12 +620,14 @@ def collect_notices(status: StatusView) -> Iterator[str]:
     for attempt in status["attempts"][-2:]:
         if attempt["lost_work"] and not attempt["started_over"]:  # which has a risk of its own
             yield describe_lost_work(status["attempts"], [attempt])
+
     yield from (f"warning: {loss['text']}" for loss in status["bad_losses"])
     lost = status["save_failures"]
     yield from (f"the save of step {failed['step']} failed: {failed['error']}" for failed in lost)
     for attempt in status["attempts"]:
         for skipped in attempt["skipped"]:
             yield f"checkpoint skipped: {skipped['path']}: {skipped['reason']}"
+
     yield from (f"warning: {text}" for text in status["warnings"])
     yield from ("\n".join(finding_lines(finding)) for finding in status["findings"] if finding["current"])
     for name in status["secrets_missing"]:

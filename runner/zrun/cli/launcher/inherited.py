@@ -30,16 +30,21 @@ _CONTAINER_WORDS: Final = ("docker", "containerd", "kubepods", "libpod", "lxc", 
 
 def print_warnings(spec: Mapping[str, Any]) -> None:
     """Print all warnings for a job. `spec` has the form of spec.json."""
-    given = env.snapshot()
+    environment = env.snapshot()
     stored = decode(StoredSpec, spec)
     nodes = (stored["nodes_min"], stored["nodes_max"])
     nproc = stored["nproc_per_node"]
-    unfilled = check_unexpanded(stored["env"], given)
+    unfilled = check_unexpanded(stored["env"], environment)
+
     for text in (
-        *(() if stored["torchrun"] else (*_check_launcher_variables(given), *_check_world_size(given, nodes, nproc))),
+        *(
+            ()
+            if stored["torchrun"]
+            else (*_check_launcher_variables(environment), *_check_world_size(environment, nodes, nproc))
+        ),
         *_check_affinity(nproc),
         *unfilled,
-        *check_root(given),
+        *check_root(environment),
     ):
         console.say(f"zrun: {text}", "yellow")
     print_python(spec)
@@ -52,12 +57,14 @@ def print_python(spec: Mapping[str, Any]) -> None:
         console.say(f"zrun: the ranks run with {spec['active_python']}")
 
 
-def check_unexpanded(variables: Mapping[str, str], given: Mapping[str, str]) -> Iterator[str]:
+def check_unexpanded(variables: Mapping[str, str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each `env` value that appears to expect shell expansion of a variable or `~`."""
     for name, value in variables.items():
-        named = [found for found in _VARIABLE.findall(value) if found in given or f"${{{found}}}" in value]
-        if named or value == "~" or value.startswith("~/"):
-            shown = f"${named[0]}" if named else "~"
+        references = [
+            variable for variable in _VARIABLE.findall(value) if variable in environment or f"${{{variable}}}" in value
+        ]
+        if references or value == "~" or value.startswith("~/"):
+            shown = f"${references[0]}" if references else "~"
             yield (f"warning: {shown} in env.{name} is not expanded; pass `-e {name}=...` to let your shell expand it")
 
 
@@ -66,24 +73,25 @@ def inherit_non_utf8(spec: JobSpec) -> JobSpec:
 
     Raises UsageError for a non-UTF-8 argument, path or variable name.
     """
-    others = {name: value for name, value in spec.env.items() if not env.is_text(value)}
-    for name, value in others.items():
+    non_utf8 = {name: value for name, value in spec.env.items() if not env.is_text(value)}
+    for name, value in non_utf8.items():
         env.put(name, value)
-    spec = msgspec.structs.replace(spec, env={name: value for name, value in spec.env.items() if name not in others})
-    for what, texts in {"run": spec.run, "workdir": [spec.workdir], "env": spec.env}.items():
+    spec = msgspec.structs.replace(spec, env={name: value for name, value in spec.env.items() if name not in non_utf8})
+
+    for field, texts in {"run": spec.run, "workdir": [spec.workdir], "env": spec.env}.items():
         for text in texts:
             if not env.is_text(text):
                 raise UsageError(
-                    f"{what}: {console.one_line(text, 80)} is not valid UTF-8",
+                    f"{field}: {console.one_line(text, 80)} is not valid UTF-8",
                     "pass it in a file or an environment variable",
                 )
     return spec
 
 
-def check_root(given: Mapping[str, str], system: Path = Path("/")) -> Iterator[str]:
+def check_root(environment: Mapping[str, str], system: Path = Path("/")) -> Iterator[str]:
     """Yield a one-time warning for root outside a container. `system` is the parent of /proc and /run."""
     marker = registry.state_folder() / "root-was-warned"
-    if os.geteuid() != 0 or marker.exists() or _in_a_container(given, system):
+    if os.geteuid() != 0 or marker.exists() or _in_a_container(environment, system):
         return
     with contextlib.suppress(OSError):  # at worst the warning is repeated
         marker.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -91,32 +99,36 @@ def check_root(given: Mapping[str, str], system: Path = Path("/")) -> Iterator[s
     yield ("warning: you are root, so the job can modify anything on this machine; zrun does not need root privileges")
 
 
-def _in_a_container(given: Mapping[str, str], system: Path) -> bool:
-    if "KUBERNETES_SERVICE_HOST" in given or any((system / name).exists() for name in _CONTAINER_MARKERS):
+def _in_a_container(environment: Mapping[str, str], system: Path) -> bool:
+    if "KUBERNETES_SERVICE_HOST" in environment or any((system / name).exists() for name in _CONTAINER_MARKERS):
         return True
     group = read_or_empty(system / "proc/1/cgroup")
     return any(word in group for word in _CONTAINER_WORDS)
 
 
-def _check_launcher_variables(given: Mapping[str, str]) -> Iterator[str]:
-    _, dropped = env.without_launchers(given)
+def _check_launcher_variables(environment: Mapping[str, str]) -> Iterator[str]:
+    _, dropped = env.without_launchers(environment)
     names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
-    if "SLURM_JOB_ID" in given:  # Slurm sets them in every job, so they are nobody's settings
+    if "SLURM_JOB_ID" in environment:  # Slurm sets them in every job, so they are nobody's settings
         names = [name for name in names if not name.startswith("SLURM_")]
     if names:
         yield f"ignoring launcher variables (use the job file instead): {format_list(names, 12)}"
 
 
-def _check_world_size(given: Mapping[str, str], nodes: tuple[int, int], nproc: Any) -> Iterator[str]:
+def _check_world_size(environment: Mapping[str, str], nodes: tuple[int, int], nproc: Any) -> Iterator[str]:
+    """Warn if a variable such as WORLD_SIZE contradicts the job. `nodes` has its minimum and maximum."""
     if not isinstance(nproc, int):
         return
-    if agents := given.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
-        given = {name: value for name, value in given.items() if not (name.startswith("SLURM_") and value == agents)}
+    if agents := environment.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
+        environment = {
+            name: value for name, value in environment.items() if not (name.startswith("SLURM_") and value == agents)
+        }
+
     worlds = [count * nproc for count in nodes]
     wrong = [
-        f"{name}={given[name]}"
+        f"{name}={environment[name]}"
         for name in env.WORLD_SIZES
-        if given.get(name, "").isdigit() and not worlds[0] <= int(given[name]) <= worlds[1]
+        if environment.get(name, "").isdigit() and not worlds[0] <= int(environment[name]) <= worlds[1]
     ]
     if wrong:
         ranks = " to ".join(str(count) for count in sorted(set(worlds))) + (" rank" if worlds[1] == 1 else " ranks")
@@ -125,10 +137,10 @@ def _check_world_size(given: Mapping[str, str], nodes: tuple[int, int], nproc: A
 
 def _check_affinity(nproc: Any) -> Iterator[str]:
     """Warn if the shell's CPU affinity is too narrow. As under torchrun, ranks inherit it unchanged."""
-    here = len(os.sched_getaffinity(0))
-    machine = os.cpu_count() or 1
-    if isinstance(nproc, int) and here < min(nproc, machine):
+    allowed = len(os.sched_getaffinity(0))
+    total = os.cpu_count() or 1
+    if isinstance(nproc, int) and allowed < min(nproc, total):
         yield (
-            f"warning: this shell may use {here} of {machine} CPUs (taskset or scheduler binding), which all {nproc} "
+            f"warning: this shell may use {allowed} of {total} CPUs (taskset or scheduler binding), which all {nproc} "
             "ranks will share"
         )

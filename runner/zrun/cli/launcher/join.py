@@ -2,6 +2,9 @@
 
 The agent reads the coordinator's address and token from a private folder for each connection. If the first node comes
 back at another address, rewriting them keeps the agent alive, and with it the snapshots in this node's memory.
+
+`join` waits until the first node has a live job. `_serve` then starts this node's agent, and `_follow` shows the ranks'
+output, passes on signals and checks on the first node until that agent exits.
 """
 
 import ipaddress
@@ -61,6 +64,8 @@ _TASK_PATIENCE_S: Final = 45.0
 
 
 class _LockedOutError(NotAllowedError):
+    """The first node answers, but accepts none of the tokens that this node can find."""
+
     def __init__(self, address: str, runs_dir: Path) -> None:
         super().__init__(f"no token for the job at {address} in {runs_dir} or the environment", node_access.HINT)
         self.address = address
@@ -68,6 +73,8 @@ class _LockedOutError(NotAllowedError):
 
 @dataclass(frozen=True, slots=True)
 class _Job:
+    """The first node's job, and how to reach its coordinator."""
+
     id: str
     address: str
     token: str
@@ -84,7 +91,7 @@ class _Job:
 
     def is_live(self) -> bool:
         with suppress(ZrunError), Client(self.address, self.token) as client:
-            return any(one["job"] == self.id and one["state"] not in FINAL for one in client.jobs())
+            return any(job["job"] == self.id and job["state"] not in FINAL for job in client.jobs())
         return False
 
 
@@ -105,6 +112,7 @@ def join(
     job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
     if job is None:
         return Exit.DONE
+
     if rendezvous.node_rank is None and _is_name_in_use(job, ranks.node):
         ranks = replace(ranks, node=f"{ranks.node}-{backend.find_local_address(rendezvous.host)}")
     while True:
@@ -120,7 +128,7 @@ def _is_name_in_use(job: _Job, node: str) -> bool:
     """Whether another machine has this host name. Cloned machines all have that of the first."""
     with suppress(ZrunError), Client(job.address, job.token) as client:
         known = client.call("GET", "/api/nodes")["nodes"]
-        return any(one["node"] in (node, f"0-{node}") and one["state"] != "away" for one in known)
+        return any(other["node"] in (node, f"0-{node}") and other["state"] != "away" for other in known)
     return False
 
 
@@ -141,6 +149,7 @@ def _serve(
     lines.seek_to_end()
     if not spec.joins_tasks:
         console.say(f"zrun: {job.id}: joining as node {ranks.node}")
+
     passed = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
     with (
         tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private,
@@ -155,6 +164,7 @@ def _serve(
         _note_state(folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
         if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
             registry.register(job.id, spec.name, folder.root)
+
         variables = {env.NODE_COMMAND: private}
         if not folder.spec_json.exists():
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
@@ -173,13 +183,15 @@ def _serve(
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
+
         task = TaskSignals(ranks.node) if spec.is_task else None
         received = _follow(agent, command, job, folders, display, signals, passed, find_live_job, task)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
-    if (left := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
-        state = next((one for one in FINAL if exit_code_of(one) == left), JobState.STOPPED)
-        _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(left)}")
+
+    if (node_code := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
+        state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
+        _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(node_code)}")
     if signal.SIGINT in received and code != Exit.DONE:
         return Exit.INTERRUPTED
     if code is not None:
@@ -224,7 +236,7 @@ def _follow(
     """
     received: set[int] = set()
     checked_at = time.monotonic()
-    missed = 0
+    missed_checks = 0
     while agent.poll() is None:
         for number in signals.wait(0.1):
             if task is not None and number == signal.SIGTERM:
@@ -237,16 +249,18 @@ def _follow(
                 agent.send_signal(signal.SIGINT)
             received.add(number)
         display.show_new_lines()
+
         if time.monotonic() - checked_at >= _HEALTH_S:
-            missed = 0 if job.is_live() else missed + 1
-            found = (find_live_job() if missed > 1 else None) or job
-            if found != job and (found.id, found.submitted) == (job.id, job.submitted):
+            missed_checks = 0 if job.is_live() else missed_checks + 1
+            live_job = (find_live_job() if missed_checks > 1 else None) or job
+            # The same job and journal have another address or token, so the agent can stay.
+            if live_job != job and (live_job.id, live_job.submitted) == (job.id, job.submitted):
                 with suppress(OSError):  # the script may have deleted the folders
-                    found.publish(*folders)
-                    job = found
+                    live_job.publish(*folders)
+                    job = live_job
                     console.say(f"zrun: the first node is back, at {job.address}")
-            if found != job:
-                if found.id == job.id:
+            if live_job != job:
+                if live_job.id == job.id:
                     command.mark_replaced()
                 agent.send_signal(signal.SIGINT)  # repeated until the agent stops waiting for a save
             checked_at = time.monotonic()
@@ -295,6 +309,7 @@ def _wait_for_job(
                 with Client(error.address, "") as client:
                     node_access.report_locked_out(client, spec.name, node)
                 raise
+
         if locked_out_at is None and time.monotonic() >= deadline:
             raise UnreachableError(
                 f"no job started at {rendezvous.host}:{rendezvous.port} within {rendezvous.timeout_s} s: "
@@ -330,6 +345,7 @@ def _find_job(
                 tell(f"tried {urlsplit(address).netloc}{place}: {error.__cause__ or error}")
                 continue
             address = client.address  # after a referral, if the port is the store's
+
         url = urlsplit(address)
         for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):
             try:
@@ -351,20 +367,24 @@ def _candidate_tokens(name: str, host: str, port: int, runs_dir: Path) -> Iterat
     """Yield the environment's token, and those of this endpoint's newest run and unfinished runs."""
     if token := token_from_env():
         yield token
-    ways = ((folder, backend.read(folder)) for folder in runs.find_runs(runs_dir, name))
-    here = (folder for folder, way in ways if way.port == port and way.host in (host, *ANY_ADDRESS))
-    for index, folder in enumerate(here):
+    backends = ((folder, backend.read(folder)) for folder in runs.find_runs(runs_dir, name))
+    at_endpoint = (
+        folder
+        for folder, run_backend in backends
+        if run_backend.port == port and run_backend.host in (host, *ANY_ADDRESS)
+    )
+    for index, folder in enumerate(at_endpoint):
         if index == 0 or read_state(folder) not in FINAL:
             yield read_token(folder)
 
 
 def _check_same_job(spec: JobSpec, job_file: str) -> None:
     first = YAML(typ="base", pure=True).load(job_file)
-    for what, here, there in (
+    for setting, own_value, first_value in (
         ("the job's name", spec.name, first["name"]),
         ("--rdzv-id", spec.labels.get(ID_LABEL), first["labels"].get(ID_LABEL)),
         ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first["nodes"]),
     ):
-        if str(here) != str(there):
+        if str(own_value) != str(first_value):
             hint = "it must be the same on all nodes; separate jobs need separate ports"
-            raise UsageError(f"{what} is {here} on this node, but {there} on the first", hint)
+            raise UsageError(f"{setting} is {own_value} on this node, but {first_value} on the first", hint)

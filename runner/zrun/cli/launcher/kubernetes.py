@@ -66,6 +66,7 @@ def run_pod(job_file: JobFile, address: str, workload: str) -> int:
     node = Workload(spec.name, workload).node(index)
     labels = [f"--label={key}={value}" for key, value in {HOST: env.get("NODE_NAME"), **spec.placement.labels}.items()]
     agent = zrun("agent", "--join", address, "--node", node, "--own-env", *labels)
+
     with Client(address, token_from_env(), timeout_s=30.0) as client:
         with suppress(ZrunError):  # the predecessor's faults may be those of another machine
             client.call("POST", f"/api/nodes/{node}/clear")
@@ -96,6 +97,7 @@ def run_beside_agent(command: list[str], work: Callable[[], int]) -> int:
             signal.raise_signal(signal.SIGTERM)
 
         try:
+            # SIGTERM then raises KeyboardInterrupt in `work`.
             signal.signal(signal.SIGTERM, signal.default_int_handler)
             for number in (signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(number, lambda received, _: agent.send_signal(received))
@@ -120,6 +122,7 @@ class Submitter:
     additions: JobFileRecord = field(default_factory=JobFileRecord)
 
     def follow(self) -> int:
+        """On pod 0: start the run, follow it, and return the pod's exit code."""
         retrying = Retrying(
             retry=retry_if_exception_type(UnreachableError), wait=wait_fixed(5 * POLL_S), before_sleep=_announce_retry
         )
@@ -131,13 +134,13 @@ class Submitter:
 
     def watch(self) -> int:
         """On the other pods: return only if the run, which this pod has seen live, gave up waiting for a pod."""
-        own = None
+        own_run = None
         was_live = False
         while True:
             with suppress(ZrunError, OSError):
-                own = own or self._own_run(runs.find_runs(self.parent, self.spec.name))
-                if own is not None:
-                    status = decode_status(self.client.status(own.job))
+                own_run = own_run or self._own_run(runs.find_runs(self.parent, self.spec.name))
+                if own_run is not None:
+                    status = decode_status(self.client.status(own_run.job))
                     was_live |= status["state"] not in FINAL
                     if was_live and _gave_up_waiting(status):
                         return Exit.TIMED_OUT
@@ -149,13 +152,13 @@ class Submitter:
     def start(self) -> tuple[RunFolder, bool]:
         """Return the run, and whether it existed before."""
         earlier = runs.find_runs(self.parent, self.spec.name)
-        if (own := self._own_run(earlier)) is not None:
-            state = self._state(own)
+        if (own_run := self._own_run(earlier)) is not None:
+            state = self._state(own_run)
             if state is None:
-                self._submit(own)
+                self._submit(own_run)
             elif state == JobState.PREEMPTED:
-                self._resume(own)
-            return own, True
+                self._resume(own_run)
+            return own_run, True
 
         job_file = JobFile(self.parent, self.spec, additions=self.additions)
         submitted = [run for run in job_file.past_runs() if run.folder.verdict.exists()]
@@ -203,6 +206,7 @@ class Submitter:
                     self.client.send_command(run.job, "stop", {"now": True})
                     abandoned = True
             time.sleep(POLL_S)
+
         if state == JobState.PREEMPTED or (abandoned and state == JobState.STOPPED):
             return True
         console.say(f"zrun: the last run of {self.spec.name}, {run.job}, is {state}")

@@ -1,4 +1,8 @@
-"""The command's side of the console process: reads torchrun's logging options, and starts and ends the process."""
+"""The command's side of the console process: reads torchrun's logging options, and starts and ends the process.
+
+The console process (launch/streams/console_process.py) copies the ranks' streams to the terminal and to files, as
+torchrun would.
+"""
 
 import contextlib
 import json
@@ -42,7 +46,8 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
             raise Wrong(f"--{name} is {quoted(options[name])}", hint) from None
     if (log_dir := options.get("log-dir", "")) == os.devnull:  # torchrun then ignores the other options
         return Layout([0] * ranks, [0] * ranks, [True] * ranks)
-    given = {name: options.get(f"duplicate-{name}-filters", "") for name in NAMES.values()}
+
+    filters = {name: options.get(f"duplicate-{name}-filters", "") for name in NAMES.values()}
     return Layout(
         masks[0],
         masks[1],
@@ -50,14 +55,14 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
         log_dir,
         options.get("role", "default"),
         options.get("log-line-prefix-template") or env.get(PREFIX_VARIABLE),
-        {name: _split_filters(text) for name, text in given.items() if text},
+        {name: _split_filters(text) for name, text in filters.items() if text},
         socket.gethostname(),
     )
 
 
 def _split_filters(text: str) -> list[str]:
     """Commas separate the texts, and two stand for a literal one."""
-    return [one.replace("\0", ",") for one in text.replace(",,", "\0").split(",") if one]
+    return [part.replace("\0", ",") for part in text.replace(",,", "\0").split(",") if part]
 
 
 def create_log_dir(layout: Layout, run_id: str) -> Layout:
@@ -84,16 +89,17 @@ class Passthrough:
 
     def __init__(self, layout: Layout) -> None:
         name = f"zrun-console-{secrets.token_hex(8)}"
-        self._control, theirs = socket.socketpair()
+        self._control, child_end = socket.socketpair()
         self._attached = False
-        with theirs, socket.socket(socket.AF_UNIX) as listener:
+        with child_end, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(address(name))
             listener.listen()
-            passed = (listener.fileno(), theirs.fileno())
+            passed = (listener.fileno(), child_end.fileno())
             program = own_command("zrun.launch.streams.console_process")
             self._process = subprocess.Popen(
                 [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
             )
+
         self._identity = Proc(self._process.pid, read_start_time(self._process.pid))
         self._waker = Waker()
         env.put(env.CONSOLE, name)
@@ -129,6 +135,7 @@ class Passthrough:
                 kill_at = min(kill_at, time.monotonic() + _LAST_WRITES_S)
             if time.monotonic() >= kill_at:
                 self._process.kill()
+
         self._control.close()
         if self._process.returncode not in (0, 1):
             console.say("zrun: output may be missing here, because the console process was killed; see `zrun logs`")

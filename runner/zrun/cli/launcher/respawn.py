@@ -22,7 +22,9 @@ FINAL_CODES: Final = frozenset({Exit.DONE, Exit.WRONG_USE, Exit.UNREACHABLE, Exi
 FINAL_CODES_IN_SLURM: Final = FINAL_CODES - {Exit.UNREACHABLE}
 """Under Slurm, retry during network outages, because Slurm kills remaining processes when the job ends."""
 PAUSE_S: Final = (0.2, 10.0)
+"""The shortest and the longest pause before a restart."""
 LIVED_S: Final = 30.0
+"""After an agent has lived this long, the pauses begin anew."""
 
 
 def respawn(argv: list[str], run_dir: Path | None = None) -> int:
@@ -35,7 +37,7 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
     if job is not None and folder is not None:
         batch_host.watch(folder, job)
 
-    over = FINAL_CODES_IN_SLURM if job else FINAL_CODES
+    final_codes = FINAL_CODES_IN_SLURM if job else FINAL_CODES
     running: list[subprocess.Popen[bytes]] = []
     stopping = False
 
@@ -49,6 +51,7 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
 
     for number in FORWARDED_SIGNALS:
         signal.signal(number, forward)
+
     restarts = RestartTracker(*PAUSE_S, streak=1)
     while True:
         began = time.monotonic()
@@ -58,8 +61,9 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
                 process.terminate()
             code = process.wait()
         running.clear()
-        if stopping or code in over:
+        if stopping or code in final_codes:
             return code if code >= 0 else 128 - code
+
         lived_s = time.monotonic() - began
         pause_s = restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
         if restarts.exhausted:

@@ -86,6 +86,7 @@ class SlurmFollower:
             console.say(f"zrun: {time.strftime('%H:%M:%S')} {message}")
 
     def _check_first_node(self, standing: Standing) -> None:
+        """From time to time, check whether Slurm has lost the node of the batch script, and requeue the job if so."""
         if time.monotonic() < self._first_node_due:
             return
         self._first_node_due = time.monotonic() + batch_host.POLL_S
@@ -107,6 +108,7 @@ class SlurmFollower:
         )
         self._has_history = True
         self._shown_code = None
+
         try:
             self._shown_code = viewer.run()
         except UnreachableError:
@@ -126,6 +128,7 @@ class SlurmFollower:
             time.sleep(POLL_S)
 
     def _finish(self, standing: Standing) -> int:
+        """Say how the run has ended, unless a viewer has, and return its exit code."""
         target = self._target
         has_verdict = standing.has_begun and standing.run_state in FINAL
         was_cancelled = standing.is_stopped or (standing.was_cancelled and not standing.has_begun)

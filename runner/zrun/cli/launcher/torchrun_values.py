@@ -44,11 +44,13 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
         host=socket.gethostname(),
         signals=_read_signals(options["signals-to-handle"]) if "signals-to-handle" in options else base.signals,
     )
+
     if meeting is not None:
         fixed = static and spec.nodes_min == spec.nodes_max  # otherwise nodes join while the store has the port
         return replace(values, address=meeting.host, port=meeting.port, port_required=True) if fixed else values
     if standalone or not static:
         return replace(values, address=_if_local(options.get("local-addr") or socket.getfqdn()))
+
     if endpoint := options.get("rdzv-endpoint"):
         host, port = split_endpoint(endpoint, DEFAULT_PORTS["static"])
     else:
@@ -75,7 +77,7 @@ def _has_default_port() -> bool:
 
 
 def _if_local(host: str) -> str:
-    """A name that does not lead to this machine would make the ranks of a single node wait forever."""
+    """Return `host` if it is this machine, and otherwise loopback: the ranks of one node would wait for it forever."""
     return host if local_addresses(host) else _LOOPBACK
 
 

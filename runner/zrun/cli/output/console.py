@@ -29,12 +29,13 @@ def paint(text: str, style: str, stream: TextIO) -> str:
 
 def clean(text: str) -> str:
     """Escape control characters in a job's output. Colour codes are kept only if stdout supports them."""
-    kept = coloured(sys.stdout)
+    keeps_colours = coloured(sys.stdout)
+    # The pattern has a group, so plain texts and colour codes alternate in `parts`.
     parts = _COLOUR.split(text)
-    texts = [_UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), part) for part in parts[::2]]
-    colours = [part if kept else "" for part in parts[1::2]]
-    joined = "".join(one + colour for one, colour in zip(texts, [*colours, ""], strict=True))
-    return f"{joined}\x1b[0m" if kept and colours else joined
+    texts = [_UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), part) for part in parts[::2]]
+    colours = [part if keeps_colours else "" for part in parts[1::2]]
+    joined = "".join(plain + colour for plain, colour in zip(texts, [*colours, ""], strict=True))
+    return f"{joined}\x1b[0m" if keeps_colours and colours else joined
 
 
 def render_line(line: str) -> str:

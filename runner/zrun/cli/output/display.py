@@ -44,7 +44,7 @@ class Display:
             self.say(f"zrun: {text}", "yellow")
 
     def show_new_lines(self) -> bool:
-        """Return whether there were any."""
+        """Show the ranks' new lines, and return whether there were any."""
         if self.lines is None or (self.streams is not None and self.streams.attached):
             return False
         new = list(self.lines.new())
@@ -58,6 +58,7 @@ class Display:
         if message.startswith(_RANK_WARNING):
             self.notice(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
             return
+
         text = console.render_rank_line(rank, message)
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return

@@ -23,7 +23,7 @@ def complete_error(sentence: str, message: str | None) -> str | None:
 
 
 def wrap_error(prefix: str, text: str, *, indent: int, width: int, max_lines: int | None = None) -> list[str]:
-    """Keep the text's own lines. If there are too many, leave out the middle ones."""
+    """Wrap an error, keeping its own line breaks. If it has more than `max_lines`, leave out the middle ones."""
     margin = " " * indent
     lines: list[str] = []
     for paragraph in text.splitlines():

@@ -44,12 +44,14 @@ class Progress:
         if not running or not step:
             self.clear()
             return
+
         text = format_progress(status)
         if self._in_place:
             if text != self._shown:
                 self._write(f"\r\x1b[K{text}")
                 self._shown = text
             return
+
         news = (step, (status["no_progress_s"] or 0.0) >= BUSY_PAUSE_S)
         if now - self._printed_at >= _PLAIN_EVERY_S and news != self._printed:
             self._write(text + "\n")

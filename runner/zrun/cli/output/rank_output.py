@@ -54,7 +54,7 @@ class RankLines:
     def new(self) -> Iterator[Line]:
         """Yield the selected ranks' new lines, draining each attempt before moving to the next."""
         while True:
-            later = [a for a in files.attempts(self._folder) if a > self._attempt]
+            later = [attempt for attempt in files.attempts(self._folder) if attempt > self._attempt]
             self._follow_new_ranks()
             for follower in self._followers.values():
                 yield from follower.read()

@@ -1,4 +1,8 @@
-"""Decides when the console says where the job would resume."""
+"""Decides when the console says where the job would resume.
+
+A user should learn early what a fault would cost, without a new line for every snapshot. The viewer passes each status
+to a ResumeNotice, which returns a line only if the resume point is of a new kind.
+"""
 
 from typing import Final
 
@@ -34,6 +38,7 @@ class ResumeNotice:
         if point is None or point["obstacle"] == Obstacle.OBSERVED or not _has_trained(status):
             self._held = None
             return None
+
         kind = _kind_of(point)
         if kind != self._held:
             self._held = kind
@@ -42,6 +47,7 @@ class ResumeNotice:
         reread_s = point.get("reread_s", 0)
         if (kind == self._shown and reread_s <= _GROWTH * self._shown_reread_s) or is_settling:
             return None
+
         self._shown_reread_s = reread_s
         self._shown = kind
         return "; ".join([describe_resume_point(point, "a fault now would make the job"), *describe_losses(point)])
@@ -84,6 +90,7 @@ def _has_trained(status: JobStatus) -> bool:
 
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
+    """Return a key that is equal for resume points whose difference is not worth a line."""
     if point["zrun_saves"] and point["source"] != ResumeKind.START:
         fallbacks = (point.get("after_node_loss"), point.get("after_allocation_loss"))
         starts_over = [fallback is not None and fallback["source"] == ResumeKind.START for fallback in fallbacks]

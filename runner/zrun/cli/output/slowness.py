@@ -1,4 +1,4 @@
-"""Formats a job's findings and its time account."""
+"""Formats a job's findings, which warn of slowness or of leaks, and how its ranks spend their time."""
 
 from typing import cast
 

@@ -19,24 +19,26 @@ _EMPTY: Final[tuple[Any, ...]] = (None, "", [], {}, False)
 _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "Submitted": lambda _: "submitted",
     "CoordinatorStarted": lambda _: "the coordinator started",
-    "NodeSilent": lambda r: f"node {r['node']} fell silent",
-    "NodesChecked": lambda r: f"node check: {r['summary']}{_bandwidths(r.get('bandwidths', ()))}",
-    "checkpoint": lambda r: f"saved step {r['step']} ({size(r['bytes'])} in {format_duration(r['seconds'])})",
-    "save-asked": lambda r: f"save requested{r['who']}",
-    "save-failed": lambda r: f"the save of step {r['step']} failed: {r['error']}",
-    "checkpoint-passed-over": lambda r: f"checkpoint skipped: {r['path']}: {r['reason']}",
-    "quarantined": lambda r: describe_skipped(r["batch"]),
-    "bad-loss": lambda r: f"the loss became {r['value']} at step {r['step']} on rank {r['rank']}",
-    "rolled-back": lambda r: f"going back to step {r['step']}, batches to skip: {r['skipped_batches']}",
-    "quarantine-lifted": lambda r: f"{name_skipped(r['batch'])} is no longer skipped",
-    "node-excluded": lambda r: f"node {r['node']} is excluded: {r['why']}",
-    "node-readmitted": lambda r: f"node {r['node']} is taken back: {r['why']}",
-    "node-struck": lambda r: f"node {r['node']} is blamed for {r['why']}",
+    "NodeSilent": lambda record: f"node {record['node']} fell silent",
+    "NodesChecked": lambda record: f"node check: {record['summary']}{_bandwidths(record.get('bandwidths', ()))}",
+    "checkpoint": lambda record: (
+        f"saved step {record['step']} ({size(record['bytes'])} in {format_duration(record['seconds'])})"
+    ),
+    "save-asked": lambda record: f"save requested{record['who']}",
+    "save-failed": lambda record: f"the save of step {record['step']} failed: {record['error']}",
+    "checkpoint-passed-over": lambda record: f"checkpoint skipped: {record['path']}: {record['reason']}",
+    "quarantined": lambda record: describe_skipped(record["batch"]),
+    "bad-loss": lambda record: f"the loss became {record['value']} at step {record['step']} on rank {record['rank']}",
+    "rolled-back": lambda record: f"going back to step {record['step']}, batches to skip: {record['skipped_batches']}",
+    "quarantine-lifted": lambda record: f"{name_skipped(record['batch'])} is no longer skipped",
+    "node-excluded": lambda record: f"node {record['node']} is excluded: {record['why']}",
+    "node-readmitted": lambda record: f"node {record['node']} is taken back: {record['why']}",
+    "node-struck": lambda record: f"node {record['node']} is blamed for {record['why']}",
 }
 
 
 class Story:
-    """Pass it the records in order. It remembers the open incident's cause, which later states repeat."""
+    """Turns a job's records, given in order, into lines. It omits an incident's cause where later states repeat it."""
 
     def __init__(self) -> None:
         self._cause = ""
@@ -65,6 +67,7 @@ class Story:
             return f"incident {record['incident']} ({kind}): {record['headline']}"
         if name == "incident-closed":
             return ""  # the job's state says how it ended
+
         before, self._state = self._state, record["state"]
         reason = without_cause(record["reason"], self._cause)
         if not reason or "waiting for the workers on" in reason:

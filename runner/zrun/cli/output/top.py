@@ -55,12 +55,13 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
         label = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
         head.append(Text(label, style="yellow"))
     incidents = _incidents(history["incidents"], width)
-    left = max(3, height - len(head) - len(incidents) - 6)
-    rest: list[RenderableType] = _ranks(now, width, left)
+    free_rows = max(3, height - len(head) - len(incidents) - 6)
+    rest: list[RenderableType] = _ranks(now, width, free_rows)
     return Group(*head, *incidents, *rest)
 
 
 def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -> list[RenderableType]:
+    """Render the state, the latest warnings and the progress."""
     state = now["state"]
     first = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),
@@ -70,10 +71,17 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
         (now["job"], "dim"),
     )
     lines: list[RenderableType] = [first, Text(console.one_line(now["reason"], width), style="default")]
-    lines += [Text(console.one_line(describe_skipped(one), width)) for one in history["quarantined"][-3:]]
-    lines += [Text(console.one_line(one["text"], width), style="red") for one in history["bad_losses"][-1:]]
-    findings = [one for one in history["findings"] if one["current"] and one["code"] != "straggler"]  # those are below
-    lines += [Text(console.one_line(f"{one['topic']}: {one['text']}", width), style="yellow") for one in findings[-2:]]
+
+    lines += [Text(console.one_line(describe_skipped(batch), width)) for batch in history["quarantined"][-3:]]
+    lines += [Text(console.one_line(loss["text"], width), style="red") for loss in history["bad_losses"][-1:]]
+    findings = [
+        finding for finding in history["findings"] if finding["current"] and finding["code"] != "straggler"
+    ]  # those are below
+    lines += [
+        Text(console.one_line(f"{finding['topic']}: {finding['text']}", width), style="yellow")
+        for finding in findings[-2:]
+    ]
+
     step = now["step"]
     total = now["total_steps"]
     advancing = is_advancing(now, history["incidents"]) and not outdated
@@ -87,6 +95,7 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
     facts += [f"{now['goodput']:.1%} of the time in training"] if now["goodput"] is not None else []
     metrics = [(name, value) for name, value in now["metrics"].items() if advancing or name != "tokens_s"]
     facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
+
     if total:
         done = round(width * min(1.0, step / total))
         lines.append(Text.assemble(("━" * done, "blue"), ("━" * (width - done), "bright_black")))
@@ -102,19 +111,23 @@ def _short(value: object) -> str:
 def _incidents(incidents: Sequence[IncidentSummary], width: int) -> list[RenderableType]:
     """Render the latest incidents, newest first, with cause and cost."""
     lines: list[RenderableType] = []
-    for one in list(incidents)[::-1][:3]:
-        style = "bold yellow" if one["suspicion"] else "bold red" if one["open"] else "red"
-        lines.append(Text(console.one_line(f"◆ incident {one['id']}: {one['headline']}", width), style=style))
-        then = without_cause(str(one["resolution"] or one["decision"] or "diagnosing"), one["headline"])
-        summary = " · ".join([*summarize_cost(one), then])
+    for incident in list(incidents)[::-1][:3]:
+        style = "bold yellow" if incident["suspicion"] else "bold red" if incident["open"] else "red"
+        lines.append(Text(console.one_line(f"◆ incident {incident['id']}: {incident['headline']}", width), style=style))
+        outcome = without_cause(
+            str(incident["resolution"] or incident["decision"] or "diagnosing"), incident["headline"]
+        )
+        summary = " · ".join([*summarize_cost(incident), outcome])
         lines.append(Text(f"  {console.one_line(summary, width - 2)}", style="dim"))
     return [*lines, Text()] if lines else [Text("no incidents", style="dim"), Text()]
 
 
-def _ranks(now: LiveUpdate, width: int, most: int) -> list[RenderableType]:
+def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
+    """Render a legend, and then a table of the ranks or, if the data has no rows, a grid of symbols."""
     cells = b64decode(now["ranks"]["states"])
     if not cells:
         return [Text("no rank has started yet", style="dim")]
+
     counts = Counter(cells)
     legend = Text(f"{len(cells):,} ranks", style="bold")
     for cell, count in sorted(counts.items(), reverse=True):
@@ -126,21 +139,24 @@ def _ranks(now: LiveUpdate, width: int, most: int) -> list[RenderableType]:
     lines += [Text(console.one_line(f"slow: {slow['text']}", width), style="yellow") for slow in now["stragglers"][:2]]
     if now["rows"]:
         return [*lines, _table(now["rows"])]
+
     shown = _by_node(cells, now["ranks"]["seats"]) if len(cells) > _MANY else cells
-    named = ", ".join(str(one["rank"]) for one in now["ranks"]["unwell"][:20])
+    named = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
     lines += [Text(console.one_line(f"unhealthy: {named}", width), style="bold red")] if named else []
-    rows = [shown[at : at + width] for at in range(0, len(shown), width)]
-    worst_first = sorted(rows, key=lambda row: -max(row)) if len(rows) > most else rows
-    for row in worst_first[:most]:
+    rows = [shown[start : start + width] for start in range(0, len(shown), width)]
+    worst_first = sorted(rows, key=lambda row: -max(row)) if len(rows) > max_rows else rows
+    for row in worst_first[:max_rows]:
         lines.append(Text.assemble(*[(CELLS[cell][0], CELLS[cell][1]) for cell in row]))
-    return lines + ([Text(f"… {len(rows) - most} more lines, none worse", style="dim")] if len(rows) > most else [])
+    return lines + (
+        [Text(f"… {len(rows) - max_rows} more lines, none worse", style="dim")] if len(rows) > max_rows else []
+    )
 
 
 def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
     """Reduce rank states to the worst per node. `layout` contains [first rank, ranks per node, nodes] groups."""
     worst = []
     for first, count, nodes in layout:
-        worst += [max(cells[at : at + count], default=0) for at in (first + count * n for n in range(nodes))]
+        worst += [max(cells[start : start + count], default=0) for start in (first + count * n for n in range(nodes))]
     return bytes(worst)
 
 
@@ -154,17 +170,17 @@ def _table(rows: Sequence[PlacedRank]) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for name in ("rank", "node", "phase", "step", "waits for", "waiting", "cores", "last progress"):
         table.add_column(name, justify="left" if name in {"node", "phase", "waits for"} else "right")
-    for one in rows:
-        waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
+    for rank in rows:
+        waits = f"{rank['wait_share']:.0%}" if rank["wait_share"] is not None else "-"
         table.add_row(
-            str(one["rank"]),
-            one["node"],
-            _doing(one),
-            f"{one['step']:,}",
-            describe_wait(one) or "-",
+            str(rank["rank"]),
+            rank["node"],
+            _doing(rank),
+            f"{rank['step']:,}",
+            describe_wait(rank) or "-",
             waits,
-            f"{one['cpu']:.1f}",
-            f"{console.format_duration(one['age_s'])} ago",
-            style=None if one["state"] in {"alive", "finished"} and not one["hung"] else "bold red",
+            f"{rank['cpu']:.1f}",
+            f"{console.format_duration(rank['age_s'])} ago",
+            style=None if rank["state"] in {"alive", "finished"} and not rank["hung"] else "bold red",
         )
     return table

@@ -1,4 +1,9 @@
-"""Formats a finished job's verdict in at most 30 lines: root cause, consequences and log locations."""
+"""Formats a finished job's verdict in at most 30 lines: root cause, consequences and log locations.
+
+A verdict is a title line and rows, each with a label such as `where`, `attempts` or `next`. `format_verdict` lists the
+sections in order. The *fatal* incident is the one that failed the job. `zrun status` and `zrun incidents` share the
+formats of attempts and incidents.
+"""
 
 import os
 import re
@@ -34,7 +39,10 @@ from zrun.decisions.views.schema import (
 )
 
 LONGEST: Final = 30
+"""The most lines in a verdict."""
 _WIDTH: Final = 10
+# How many of each are shown. _WRONG counts the signs that the training has gone wrong.
+"""The width of the column of labels."""
 _FINDINGS: Final = 4
 _FRAMES: Final = 4
 _REASONS: Final = 6
@@ -62,6 +70,7 @@ def format_verdict(
             *_format_places(status, None, run_dir, is_deleted),
         ]
         return [f"{status['job']}: {fatal['headline']}", *ending]
+
     title = f"{status['job']} {status['state']}: "
     cause = _wrapped(title, reason if fatal is None else _describe(fatal))
     if fatal is not None and (error := complete_error(_describe(fatal), fatal["message"])):
@@ -70,6 +79,7 @@ def format_verdict(
     if fatal is not None:
         cause += _format_evidence(fatal, _find_origin(status, fatal))
         decision = without_cause(reason, fatal["headline"])
+
     rest = [
         *_wrapped(f"  {'decided':<{_WIDTH}}", decision),
         *_format_history(status, fatal),
@@ -110,13 +120,18 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
         lines.append(_row("first", f"{place}: {_describe(first)}"))
     without_incidents: list[AttemptStatus] = [{**attempt, "cause": None} for attempt in status["attempts"]]
     lines += _rows("attempts", format_attempts(without_incidents, 3))
+
     # A node's departure without a recovery was the preemption of the whole job.
-    others = [] if failed else [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
-    refusals = [one for one in others if one["class"] == FaultClass.REFUSAL]
-    others = [one for one in others if one not in refusals]
-    lines += _list_faults("survived", [one for one in others if _has_got_past(status, one)])
-    lines += _list_faults("faults", [one for one in others if not _has_got_past(status, one)])
-    lines += [_row("refused", one["headline"]) for one in refusals[-1:]]
+    others = (
+        []
+        if failed
+        else [fault for fault in faults if fault["class"] != "preemption" or fault["recovered_s"] is not None]
+    )
+    refusals = [fault for fault in others if fault["class"] == FaultClass.REFUSAL]
+    others = [fault for fault in others if fault not in refusals]
+    lines += _list_faults("survived", [fault for fault in others if _has_got_past(status, fault)])
+    lines += _list_faults("faults", [fault for fault in others if not _has_got_past(status, fault)])
+    lines += [_row("refused", fault["headline"]) for fault in refusals[-1:]]
     return lines
 
 
@@ -133,7 +148,7 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
 
     That must have happened before any fault ended the job, because the user may have fixed the cause since.
     """
-    attempts = [one for one in status["attempts"] if one["attempt"] >= fault["attempt"]]
+    attempts = [attempt for attempt in status["attempts"] if attempt["attempt"] >= fault["attempt"]]
     for before, attempt in pairwise(attempts):
         if before["outcome"] == "fault" and attempt["began_because"] == REQUESTED:
             return False
@@ -157,16 +172,19 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in twice])
         names = f"{', '.join(os.path.relpath(path, folder) for path in twice)} (in {folder})"
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
+
     if replaced := samples_among(status["quarantined"]):
         lines.append(_row("replaced", f"could not be read: {', '.join(sample.label for sample in replaced)}"))
     for description in status["skipped_data"].values():
         lines += _wrapped(f"  {'skipped':<{_WIDTH}}", description)
     if skipped := [entry for entry in batches_among(status["quarantined"]) if entry not in status["skipped_data"]]:
         lines.append(_row("skipped", ", ".join(map(name_skipped, skipped))))
-    suspicions = [one for one in status["incidents"] if one["suspicion"] and is_notable(one, None)]
-    lines += [_row("stalled", headline(one)) for one in suspicions if one["unresolved"]][-1:]
-    if pauses := sum(not one["unresolved"] for one in suspicions):
+
+    suspicions = [incident for incident in status["incidents"] if incident["suspicion"] and is_notable(incident, None)]
+    lines += [_row("stalled", headline(incident)) for incident in suspicions if incident["unresolved"]][-1:]
+    if pauses := sum(not incident["unresolved"] for incident in suspicions):
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
+
     if losses := status["bad_losses"]:
         loss = losses[-1]
         course = f"{loss['value']} at step {loss['step']}" + (
@@ -181,7 +199,7 @@ def _format_risks(status: JobVerdict) -> list[str]:
     wrong = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
     lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_WRONG]]
-    if lost := [one for one in status["attempts"] if one["lost_work"]]:
+    if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(_row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]
     if risks:
@@ -191,12 +209,12 @@ def _format_risks(status: JobVerdict) -> list[str]:
 
 def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[AttemptSummary]) -> str:
     """Say that the `lost` attempts have begun at step 1 again, and what that has cost."""
-    numbers = [str(one["attempt"]) for one in lost]
+    numbers = [str(attempt["attempt"]) for attempt in lost]
     which = f"attempt {numbers[0]}" if len(numbers) == 1 else f"attempts {format_list(numbers, 5)}"
     text = f"{which} started over from step 1"
-    if any(one["started_over"] for one in lost):
+    if any(attempt["started_over"] for attempt in lost):
         text += f", without the checkpoint [{NOT_RESUMED}]"
-    elif any(one["resumed_step"] is None for one in lost):
+    elif any(attempt["resumed_step"] is None for attempt in lost):
         text += ", unless the script loaded a checkpoint that zrun does not recognize"
 
     earlier = [attempt for attempt in attempts if attempt["attempt"] < lost[-1]["attempt"]]
@@ -279,7 +297,7 @@ def risk_lines(risk: RiskStatus) -> list[str]:
 
 
 def _describe(incident: IncidentSummary) -> str:
-    """Releases up to 0.4.0 have stored no description."""
+    """Return the incident's description, or its headline: releases up to 0.4.0 have stored no description."""
     return incident["description"] or headline(incident)
 
 
@@ -288,15 +306,15 @@ def _find_origin(status: JobVerdict, fatal: IncidentSummary) -> IncidentSummary:
     return next((incident for incident in status["incidents"] if incident["id"] == fatal["first_incident"]), fatal)
 
 
-def _format_step(incident: IncidentSummary, said: str) -> list[str]:
-    """Name the step, unless `said` does, and its samples."""
+def _format_step(incident: IncidentSummary, description: str) -> list[str]:
+    """Name the step, unless `description` does, and its samples."""
     lines = []
     first, last = incident["step_range"] or (0, 0)
     if first != last:
         lines.append(_row("at", f"one of steps {first}-{last}"))
     elif incident["after_step"]:
         lines.append(_row("after", f"step {incident['after_step']}"))
-    elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", said):
+    elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", description):
         lines.append(_row("at", f"step {incident['step']}"))
 
     if incident["samples"] and incident["rank"] is not None:
@@ -308,16 +326,18 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
     """Format what the verdict's first line leaves out. `zrun incidents` has the ids and counters."""
     if incident["paths"]:
         return _rows("where", incident["details"])
-    said = _describe(incident)
+
+    description = _describe(incident)
     frames = incident["frames"][-_FRAMES:]
     where = incident["where"]
-    inside = incident["inside"] if incident["inside"] and incident["inside"] not in said else None
+    inside = incident["inside"] if incident["inside"] and incident["inside"] not in description else None
     lines = []
-    if where and where not in said and not (frames and f"{where} in " in frames[-1]):
+    if where and where not in description and not (frames and f"{where} in " in frames[-1]):
         lines.append(_row("where", format_call(where, inside)))
     elif frames and inside:
         frames.append(f"inside {inside}")
-    lines += _format_step(origin, said)
+
+    lines += _format_step(origin, description)
     reasons = incident["details"] if incident["description"] else incident["because"]
     return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_REASONS]), *_format_aftermath(incident)]
 
@@ -330,11 +350,13 @@ def format_cause(incident: IncidentSummary) -> list[str]:
             *_rows("where", incident["details"]),
             *_rows("why", incident["because"][:_REASONS]),
         ]
+
     lines = [_row("because", headline(incident))]
     if error := complete_error(headline(incident), incident["message"]):
         lines = wrap_error(_row("because", ""), error, indent=_WIDTH + 2, width=_LONGEST)
     if incident["where"] and incident["where"] not in lines[0]:
         lines.append(_row("where", format_call(incident["where"], incident["inside"])))
+
     step = {"after step": incident["after_step"]} if incident["after_step"] else {"step": incident["step"]}
     place = {**step, "batch": incident["batch"], "collective": incident["collective"]}
     at = [f"{name} {value}" for name, value in place.items() if value is not None]
@@ -343,6 +365,7 @@ def format_cause(incident: IncidentSummary) -> list[str]:
         at = [f"one of steps {first}-{last}"]
     if at:
         lines.append(_row("at", ", ".join(at)))
+
     lines += _rows("stack", incident["frames"][-_FRAMES:])
     return [*lines, *_rows("why", incident["because"][:_REASONS]), *_format_aftermath(incident)]
 
@@ -366,9 +389,10 @@ def headline(incident: IncidentSummary) -> str:
         return one_line(incident["description"])  # the names of these classes are no nouns for a fault
     if incident["class"] == FaultClass.NODE and not incident["node"] and incident["headline"]:
         return one_line(incident["headline"])
+
     fault = name_fault(incident["class"]) or "incident"
-    named = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
-    who = "" if incident["rank"] is None else f" of {named}"
+    ranks_text = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
+    who = "" if incident["rank"] is None else f" of {ranks_text}"
     where = f" on node {incident['node']}" if incident["node"] else ""
     if len(incident["nodes"]) > 1:
         where = f" on nodes {format_list(incident['nodes'], 4)}"
@@ -376,13 +400,14 @@ def headline(incident: IncidentSummary) -> str:
         where = f" {incident['node']}"
     if incident["suspicion"]:
         fault = "suspected hang" if incident["open"] or incident["unresolved"] else "pause"
-    what = " ".join(_describe_fault(incident, named).split())
-    return one_line(f"{fault}{who}{where}" + (f": {what}" if what else ""))
+
+    description = " ".join(_describe_fault(incident, ranks_text).split())
+    return one_line(f"{fault}{who}{where}" + (f": {description}" if description else ""))
 
 
-def _describe_fault(incident: IncidentSummary, named: str) -> str:
-    """Say what happened, without the ranks, which are `named`, and their node."""
-    summary = incident["headline"].removeprefix(f"{named}: ")
+def _describe_fault(incident: IncidentSummary, ranks_text: str) -> str:
+    """Say what happened, without naming the ranks (`ranks_text`) or their node again."""
+    summary = incident["headline"].removeprefix(f"{ranks_text}: ")
     if summary and (incident["rank"] is None or _needs_diagnosis(incident)):
         return summary.removeprefix(f"node {incident['node']}: ")
     if incident["exception"]:
@@ -409,7 +434,7 @@ def _find_fatal_incident(status: JobVerdict) -> IncidentSummary | None:
     incidents = status["incidents"]
     if status["state"] != JobState.FAILED or status["incident"] is None or not incidents:
         return None
-    return next((one for one in reversed(incidents) if one["id"] == status["incident"]), incidents[-1])
+    return next((incident for incident in reversed(incidents) if incident["id"] == status["incident"]), incidents[-1])
 
 
 def format_steps(attempt: AttemptSummary) -> str:
@@ -439,9 +464,10 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         if resumed["step"] and attempt["first_step"] and not checks:
             checks = ", not checked"
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
+
     if sizes := attempt["global_batches"]:
         text += f", global batch {sizes[1]} instead of {sizes[0]}"
-    if names := [one["path"].rpartition("/")[2] for one in attempt["skipped"]]:
+    if names := [checkpoint["path"].rpartition("/")[2] for checkpoint in attempt["skipped"]]:
         text += f", skipped unusable {format_list(names, 1)}"
     return text
 
@@ -454,16 +480,19 @@ def format_attempts(attempts: Sequence[AttemptSummary], count: int) -> list[str]
 
 def format_attempt(attempt: AttemptSummary, before: AttemptSummary | None = None) -> str:
     """`attempt 2: fault, steps 101-130, from step 100 (memory), verified, incident 2, 28s`."""
-    how = attempt["outcome"]
-    steps = format_steps(attempt) or ("no step" if how else "no step yet")
+    outcome = attempt["outcome"]
+    steps = format_steps(attempt) or ("no step" if outcome else "no step yet")
     if not attempt["watched"]:
         steps = "steps not watched"
     caused = f", {attempt['cause']}" if attempt["cause"] else ""
     lasted = f", {format_duration(attempt['duration_s'])}" if attempt["duration_s"] is not None else ""
-    return f"attempt {attempt['attempt']}: {how or 'running'}, {steps}{format_origin(attempt, before)}{caused}{lasted}"
+    return (
+        f"attempt {attempt['attempt']}: {outcome or 'running'}, {steps}{format_origin(attempt, before)}{caused}{lasted}"
+    )
 
 
 def _log(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -> str:
+    """Return the path of the failed rank's log, or else of the last attempt's logs."""
     attempts = status["attempts"]
     last = attempts[-1]["attempt"] or len(attempts) if attempts else 0
     if fatal is not None and fatal["rank"] is not None and not fatal["paths"]:
@@ -473,7 +502,7 @@ def _log(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -> str
 
 def _rows(label: str, texts: list[str]) -> list[str]:
     """Format rows with the label on the first only."""
-    return [_row("" if n else label, text) for n, text in enumerate(texts)]
+    return [_row("" if index else label, text) for index, text in enumerate(texts)]
 
 
 def _wrapped(prefix: str, text: str) -> list[str]:

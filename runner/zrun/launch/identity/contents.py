@@ -1,4 +1,8 @@
-"""Digests of the files and folders that are identified by their content. All functions raise OSError."""
+"""Digests of the files and folders that are identified by their content. All functions raise OSError.
+
+A temporary settings file has another name each time, so reading.py compares what is in it. `without_ports` masks the
+ports in a text, which may differ too.
+"""
 
 import hashlib
 import os
@@ -25,6 +29,7 @@ def of_file(path: Path, without_ports: Callable[[str], str]) -> str:
         size = os.fstat(file.fileno()).st_size
         if size <= _LARGEST_TEXT:
             return digest(without_ports(file.read().decode("latin-1")))
+
         hashed = hashlib.sha256()
         for start in range(0, size, max(_BLOCK, size // _MOST_BLOCKS)):
             hashed.update(os.pread(file.fileno(), _BLOCK, start))
@@ -33,11 +38,11 @@ def of_file(path: Path, without_ports: Callable[[str], str]) -> str:
 
 def of_folder(path: Path, without_ports: Callable[[str], str]) -> str:
     """Digest the names and sizes of the first files, and the contents of the small ones."""
-    described: list[tuple[str, int | str]] = []
+    entries: list[tuple[str, int | str]] = []
     for file in islice(_files_below(path), _MOST_FILES):
         size = file.stat().st_size
-        described.append((str(file.relative_to(path)), size if size > _BLOCK else of_file(file, without_ports)))
-    return digest(described)
+        entries.append((str(file.relative_to(path)), size if size > _BLOCK else of_file(file, without_ports)))
+    return digest(entries)
 
 
 def _files_below(top: Path) -> Iterator[Path]:
@@ -52,6 +57,7 @@ def is_being_written(path: Path) -> bool:
     for process in procfs.list_or_empty(procfs.PROC):
         for link in procfs.list_or_empty(process / "fd") if process.name.isdecimal() else ():
             with suppress(OSError):  # it has been closed meanwhile
+                # The mode of such a link shows how the file was opened.
                 if str(link.readlink()) == target and not link.lstat().st_mode & stat.S_IRUSR:
                     return True
     return False

@@ -1,4 +1,8 @@
-"""Describes the command, or the launch, that is about to run."""
+"""Builds the identity of the command, or of the launch, that is about to run.
+
+The identity consists of its settings, its words and its variables. A launch includes the words of the command above it,
+its *caller*, so that equal launches of different commands stay apart.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -49,18 +53,21 @@ class Invocation:
     dated: frozenset[int]
 
     @classmethod
-    def of(cls, spec: JobSpec, given: Mapping[str, str], began: float, caller: Caller | None = None) -> "Invocation":
+    def of(
+        cls, spec: JobSpec, environment: Mapping[str, str], began: float, caller: Caller | None = None
+    ) -> "Invocation":
         """Describe the job that runs with these variables. Its command was given at `began`."""
-        reader = Reader(Path(spec.workdir), given, began)
-        above: list[Value] = []
+        reader = Reader(Path(spec.workdir), environment, began)
+        caller_words: list[Value] = []
         if caller is not None:
-            above = Reader(caller.workdir, given, began).words(caller.words, by_command=False)
-        words = [*above, *reader.words(spec.run, by_command=caller is not None)]
-        variables = read_variables(reader, spec, given, caller.added if caller else frozenset())
-        place = None if caller is None else [str(caller.workdir), len(above)]
+            caller_words = Reader(caller.workdir, environment, began).words(caller.words, by_command=False)
+        words = [*caller_words, *reader.words(spec.run, by_command=caller is not None)]
+        variables = read_variables(reader, spec, environment, caller.added if caller else frozenset())
+
+        place = None if caller is None else [str(caller.workdir), len(caller_words)]
         return cls(
-            Identity(digest([place, *settings_of(spec, given)]), words, variables),
-            Identity(digest([place, which_copy(spec, given)]), above),
+            Identity(digest([place, *settings_of(spec, environment)]), words, variables),
+            Identity(digest([place, which_copy(spec, environment)]), caller_words),
             frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
         )
 
@@ -75,13 +82,14 @@ class Invocation:
 
 
 def read_variables(
-    reader: Reader, spec: JobSpec, given: Mapping[str, str], by_command: frozenset[str] = frozenset()
+    reader: Reader, spec: JobSpec, environment: Mapping[str, str], by_command: frozenset[str] = frozenset()
 ) -> dict[str, Value]:
     """Read the variables that count. `by_command` names those that a command has set while it ran."""
-    secrets = select_secrets(spec, given)
+    secrets = select_secrets(spec, environment)
+    # A name may not be valid UTF-8, so it is stored with escapes: `ascii` without its quotes.
     return {
         ascii(name)[1:-1]: reader.value(text, name, by_command=name in by_command)
-        for name, text in hide_variables(counting(given), secrets).items()
+        for name, text in hide_variables(counting(environment), secrets).items()
         if name not in spec.secret_names
     }
 
@@ -89,8 +97,8 @@ def read_variables(
 def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:
     """Return what must be exactly equal for two commands to be the same. Old records depend on its order."""
     size = [spec.nodes_min, spec.nodes_max, spec.nproc_per_node]
-    saved = [spec.checkpoint.dir, spec.checkpoint.resume]
-    return [spec.workdir, spec.env, spec.seed, size, saved, *which_copy(spec, variables)]
+    checkpoints = [spec.checkpoint.dir, spec.checkpoint.resume]
+    return [spec.workdir, spec.env, spec.seed, size, checkpoints, *which_copy(spec, variables)]
 
 
 def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:

@@ -81,6 +81,7 @@ def compare_words(recorded: Sequence[Word], now: Sequence[Value], read: Collecti
     """Compare the words of a launch. `read` holds the digests of the settings files that its ranks have read."""
     if len(recorded) != len(now):
         return None
+
     pairs = enumerate(zip(recorded, now, strict=True))
     changed = [(position, word, value) for position, (word, value) in pairs if word.digest != digest(value.text)]
     return Differences(
@@ -90,6 +91,7 @@ def compare_words(recorded: Sequence[Word], now: Sequence[Value], read: Collecti
 
 
 def _may_differ(word: Word, value: Value, read: Collection[str]) -> bool:
+    """Whether a word that has changed still counts as the same. A settings file must have a content that was read."""
     if word.kind is Kind.FIXED or value.shape == value.text:
         return False
     if word.kind is Kind.INPUT and value.content:

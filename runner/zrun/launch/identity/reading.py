@@ -1,4 +1,9 @@
-"""Finds the parts of a word or a variable that may differ the next time, by looking at the clock and the files."""
+"""Finds the parts of a word or a variable that may differ the next time, by looking at the clock and the files.
+
+A script may pass `--port 29617 --config /tmp/tmp.x8Qz` today, and other values tomorrow, for the same training. A
+Reader gives each value a *shape*, in which such parts are placeholders like `<port>` and `<temporary>`. For a temporary
+file, it adds a digest of the content. values.py compares shapes and contents.
+"""
 
 import ipaddress
 import re
@@ -28,6 +33,7 @@ _STAMPED_BEFORE_S: Final = 600.0
 """A caller may have read the clock this long before it gave the command."""
 _PREPARED_BEFORE_S: Final = 5.0
 """And it may have made the folder with that name this long before."""
+"""A caller may have made a folder with that time in its name this long before it gave the command."""
 
 
 class Reader:
@@ -43,11 +49,15 @@ class Reader:
     def __init__(self, workdir: Path, variables: Mapping[str, str], began: float) -> None:
         self._workdir = workdir
         self._began = began
+
+        # A time in a value counts as "now" if it lies between these two.
         allocated = variables.get("SLURM_JOB_START_TIME", "")
         self._earliest = min(began - _STAMPED_BEFORE_S, int(allocated) if allocated.isdecimal() else began)
         self._latest = time.time() + 1
+
         roots = (variables.get("SLURM_TMPDIR"), variables.get("TMPDIR"), str(_SHARED_ROOT))
         self._temporary = [Path(root) for root in roots if root and root.startswith("/")]
+
         name = socket.gethostname()
         machines = (variables.get("MASTER_ADDR"), variables.get("SLURM_JOB_NODELIST"))
         self._machines = {"localhost", name, name.partition(".")[0], *filter(None, machines)}
@@ -55,6 +65,7 @@ class Reader:
         self._allocation = Allocation(self._node_list)
 
     def words(self, words: Sequence[str], *, by_command: bool) -> list[Value]:
+        """Read the words of a command line. Each is named after the option before it, if there is one."""
         options = (before if before.startswith("-") else "" for before in ("", *words))
         return [self.value(word, option, by_command=by_command) for word, option in zip(words, options, strict=False)]
 
@@ -68,6 +79,7 @@ class Reader:
             if last and (file := self._as_file(last, by_command=by_command)) is not None:
                 return Value(text, head + equals + file.shape, file.content, file.is_written, file.is_place)
 
+        # The name is put in front, because only it shows that a number is a port.
         shape = self._without_ports(f"{name}={head}{equals}{'<machine>' if self._is_machine(last) else last}")
         shape = self._without_nodes(shape.removeprefix(f"{name}="))
         timeless = moments.mask_times(shape, self._earliest, self._latest)
@@ -86,21 +98,24 @@ class Reader:
             # Only a reader could tell what a pipe will deliver, so it equals no other.
             content = contents.of_file(path, self._without_ports) if path.is_file() else uuid.uuid4().hex
             return Value(text, _TEMPORARY, content, is_written=True)
+
         path = path.resolve() if ".." in path.parts else path
         root = self._temporary_root(path)
         if root is None and not by_command:
             return None
         if root is not None and not path.is_file():
             return self._as_folder(text, path, root)
+
         is_written = by_command and path.lstat().st_mtime >= self._began
         if is_written and path.is_symlink():
             return Value(text, text, digest(str(path.resolve())), is_written=True)
         if not path.is_file() or not (is_written or root) or contents.is_being_written(path):
             return None
-        found = path.stat()
-        is_private = not stat.S_IMODE(found.st_mode) & 0o077  # as mktemp makes it, which also chooses the name
+
+        file_stat = path.stat()
+        is_private = not stat.S_IMODE(file_stat.st_mode) & 0o077  # as mktemp makes it, which also chooses the name
         # A script may write its results into an empty file, or name them after a file whose name someone has chosen.
-        is_place = not found.st_size or not (is_private or root)
+        is_place = not file_stat.st_size or not (is_private or root)
         return Value(text, _TEMPORARY, contents.of_file(path, self._without_ports), is_written, is_place)
 
     def _temporary_root(self, path: Path) -> Path | None:
@@ -122,6 +137,7 @@ class Reader:
             parts[0] = _TEMPORARY
         elif root == _SHARED_ROOT:
             return None
+
         shape = moments.mask_times("/".join([_TEMPORARY, *parts]), self._earliest, self._latest)
         # The directory itself holds everyone's temporary files.
         return Value(text, shape, contents.of_folder(path, self._without_ports) if parts else "", is_place=True)
@@ -135,15 +151,18 @@ class Reader:
         return False
 
     def _without_ports(self, text: str) -> str:
-        """`shard:5000` and another machine's server are no addresses at which the job meets."""
+        """Mask ports, and the addresses at which the job meets. `shard:5000` and another machine's server stay."""
 
-        def mask(found: re.Match[str]) -> str:
-            return "<address>" if found["scheme"] or self._is_machine(found["host"].strip("[]")) else found[0]
+        def mask(address: re.Match[str]) -> str:
+            return "<address>" if address["scheme"] or self._is_machine(address["host"].strip("[]")) else address[0]
 
         return _ADDRESS.sub(mask, _PORT.sub(r"\1<port>", text))
 
     def _without_nodes(self, text: str) -> str:
-        """A batch script may export a whole command line, with the name or the address of its first node in it."""
+        """Mask the names of the allocation's nodes, and this machine's addresses.
+
+        A batch script may export a whole command line, with the name or the address of its first node in it.
+        """
         if not self._node_list:
             return text
         text = _IP_ADDRESS.sub(lambda address: "<machine>" if self._is_machine(address[0]) else address[0], text)
@@ -162,7 +181,7 @@ class Reader:
 
 
 def _without_repeated_entries(text: str, name: str) -> str:
-    """A search path grows each time that a batch script submits itself, but only an entry's first place matters."""
+    """Drop the repeated entries of a search path, which grows each time that a batch script submits itself."""
     if name.endswith("PATH") or name == "LD_PRELOAD":
         return ":".join(dict.fromkeys(text.split(":")))
     return text

@@ -32,11 +32,13 @@ class Value(msgspec.Struct, frozen=True, array_like=True):
     is_place: bool = False
 
     def is_same(self, earlier: "Value") -> bool:
+        """Whether the text is equal, or else the shape and content. A file written both times needs equal content."""
         if self.text == earlier.text:
             return self.content == earlier.content or not (self.is_written and earlier.is_written)
         return (self.shape, self.content) == (earlier.shape, earlier.content)
 
     def has_moved(self, earlier: "Value") -> bool:
+        """Whether results that were stored under the earlier value would now be looked for elsewhere."""
         return self.text != earlier.text and (self.is_place or earlier.is_place)
 
     def hidden(self, salt: str) -> "Value":

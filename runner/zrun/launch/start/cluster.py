@@ -123,6 +123,7 @@ def _submit(client: "Client", spec: JobSpec, folder: RunFolder, *, fresh: bool) 
         "secrets": secrets,
         "fresh": fresh,
     }
+
     try:
         runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
         return str(client.submit(body)["job"])

@@ -224,9 +224,11 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
     """
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+
     folder.unasked.unlink(missing_ok=True)
     other_runs.forget_match(folder)
     folder.launches.unlink(missing_ok=True)
+
     changed = spec != read_json(folder.spec_json)
     interrupted = read_state(folder) not in FINAL
     options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}

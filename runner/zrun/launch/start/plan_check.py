@@ -32,6 +32,7 @@ def check_plan(spec: JobSpec, folder: RunFolder, *, here: bool) -> None:
         messages = [f"could not plan the job: {error}" + (f" ({error.hint})" if error.hint else "")]
     except Exception as error:  # the job can run without a plan
         messages = [f"could not plan the job: {type(error).__name__}: {error}"]
+
     for text in messages:
         say(f"zrun: warning: {text}")
     if messages:
@@ -40,11 +41,11 @@ def check_plan(spec: JobSpec, folder: RunFolder, *, here: bool) -> None:
 
 def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: bool) -> list[str]:
     """Save the plan and return its warnings. Raises ZrunError if the model's size cannot be determined."""
-    asked = msgspec.to_builtins(inputs)
-    if read_json(folder.plan).get("asked") == asked:
+    inputs_json = msgspec.to_builtins(inputs)
+    if read_json(folder.plan).get("asked") == inputs_json:
         return []  # a resumed run, whose warnings were already shown
-    place = replace(planning.build_context(spec, folder.root.parent), within_s=_MODEL_WITHIN_S)
-    size = resolve_model_size(inputs, place)
+    context = replace(planning.build_context(spec, folder.root.parent), within_s=_MODEL_WITHIN_S)
+    size = resolve_model_size(inputs, context)
 
     from zrun.launch import local_plan  # only now, because most launches do not know their model
     from zrun.plan.launch_check import check_launch, find_row
@@ -54,12 +55,14 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
         inputs = _with_local_defaults(spec, inputs, origins)
     if inputs.world is None:
         return []
-    every_s = planning.every_s(spec, place)
-    found = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, every_s, origins)
-    atomic_files.write_json(folder.plan, {**found, "asked": asked})
-    earlier = planning.earlier_run(place)
-    used = find_row(found, inputs.strategy or earlier["strategy"], earlier["shard_group"])
-    return check_launch(found, used)
+
+    every_s = planning.every_s(spec, context)
+    plan = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, every_s, origins)
+    atomic_files.write_json(folder.plan, {**plan, "asked": inputs_json})
+
+    earlier = planning.earlier_run(context)
+    used_row = find_row(plan, inputs.strategy or earlier["strategy"], earlier["shard_group"])
+    return check_launch(plan, used_row)
 
 
 def _with_local_defaults(spec: JobSpec, inputs: Plan, origins: dict[str, str]) -> Plan:

@@ -39,6 +39,7 @@ class _Accepted:
     facts: dict[str, str]
 
     def take(self, folder: RunFolder, task: str, submission: Submission) -> None:
+        """Record that this Slurm job holds the run, and register the run as the newest."""
         record = SlurmRecord(
             job=f"{self.id}_{task}" if task else self.id,
             cluster=self.cluster,
@@ -167,12 +168,12 @@ def _render(request: RenderRequest) -> str:
 
 
 def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -> _Accepted:
-    result = slurm_commands.run("sbatch", "--parsable", *arguments, text=script, workdir=workdir)
-    if result.returncode:
-        hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" if result.returncode == 127 else ""
-        raise UsageError(result.stderr.strip() or f"sbatch exited with {result.returncode}", hint)
+    sbatch = slurm_commands.run("sbatch", "--parsable", *arguments, text=script, workdir=workdir)
+    if sbatch.returncode:
+        hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" if sbatch.returncode == 127 else ""
+        raise UsageError(sbatch.stderr.strip() or f"sbatch exited with {sbatch.returncode}", hint)
 
     # A site's wrapper of sbatch may print more before it.
-    job, _, cluster = result.stdout.strip().rpartition("\n")[2].partition(";")
+    job, _, cluster = sbatch.stdout.strip().rpartition("\n")[2].partition(";")
     facts = slurm_commands.describe(job, cluster, slurm_queue.ANSWER_S)
     return _Accepted(job, cluster or slurm_queue.QUEUE.local_cluster(), facts)

@@ -48,6 +48,7 @@ class ConsoleProcess:
         self._shims: dict[socket.socket, bytearray] = {}
         self._requests = b""
         self._work: queue.SimpleQueue[tuple[Callable[[], None], int] | None] = queue.SimpleQueue()
+        """The writes to do, each with its size. None ends the writer."""
         self._received_bytes = self._written_bytes = 0
         self._job_pid = 0
         self._paused = self._attached = self._ending = self._orphaned = False
@@ -57,6 +58,7 @@ class ConsoleProcess:
         writer.start()
         self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
         self._selector.register(self._control, selectors.EVENT_READ, self._read_control)
+
         while writer.is_alive():
             ready = self._selector.select(0 if self._ending else _TICK_S / 20 if self._paused else _TICK_S)
             for key, _ in sorted(ready, key=lambda event: event[0].fileobj is self._control):  # output before messages
@@ -64,12 +66,14 @@ class ConsoleProcess:
             self._regulate()
             if not ready and (self._ending or self._is_abandoned()):
                 break
+
         self._work.put(None)
         writer.join()
         self._router.close()
         return int(self._router.lost_output)
 
     def _is_abandoned(self) -> bool:
+        """Whether the command, the shims and the job's process have all gone."""
         if not self._orphaned or self._shims:
             return False
         job = read_stat(self._job_pid) if self._job_pid else None
@@ -92,6 +96,7 @@ class ConsoleProcess:
             del self._shims[shim]
             shim.close()
             return
+
         self._shims[shim] += data
         for source, output in console.take_frames(self._shims[shim]):
             self._received_bytes += len(output)
@@ -104,6 +109,7 @@ class ConsoleProcess:
         if not (data := _receive(self._control)):
             self._selector.unregister(self._control)
             self._orphaned = True
+
         *lines, self._requests = (self._requests + data).split(b"\n")
         for request in map(json.loads, lines):
             if "say" in request:
@@ -112,6 +118,7 @@ class ConsoleProcess:
             self._ending = request.get("end", self._ending)
 
     def _regulate(self) -> None:
+        """Pause the shims while too much output is unwritten, and resume them once half of the limit is left."""
         backlog = self._received_bytes - self._written_bytes
         paused = backlog > (BACKLOG_BYTES // 2 if self._paused else BACKLOG_BYTES)
         if paused != self._paused:
@@ -122,13 +129,13 @@ class ConsoleProcess:
     def _write(self) -> None:
         while True:
             try:
-                item = self._work.get(timeout=_TICK_S)
+                task = self._work.get(timeout=_TICK_S)
             except queue.Empty:
                 self._router.idle()
                 continue
-            if item is None:
+            if task is None:
                 return
-            write, size = item
+            write, size = task
             write()
             self._written_bytes += size
 

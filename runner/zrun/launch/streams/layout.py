@@ -27,13 +27,17 @@ def parse_selection(text: str, ranks: int) -> list[int]:
         raise ValueError(text)
     if ":" not in text:
         return [int(text)] * ranks
-    given = {int(rank): int(mask) for rank, mask in (pair.split(":") for pair in text.split(","))}
-    return [given.get(rank, 0) for rank in range(ranks)]
+    masks = {int(rank): int(mask) for rank, mask in (pair.split(":") for pair in text.split(","))}
+    return [masks.get(rank, 0) for rank in range(ranks)]
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The lists have one entry per local rank, and the masks are sums of STDOUT and STDERR."""
+    """torchrun's logging options. The lists have one entry per local rank, and masks are sums of STDOUT and STDERR.
+
+    A *redirected* stream goes only to a file. A *teed* one goes to a file and, with a prefix, to the console. Any other
+    *passes through* to the console unchanged.
+    """
 
     redirects: list[int]
     tee: list[int]

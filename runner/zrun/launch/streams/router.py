@@ -1,4 +1,8 @@
-"""Turns frames of rank output into writes to the command's own streams and to torchrun's log files."""
+"""Turns frames of rank output into writes to the command's own streams and to torchrun's log files.
+
+A rank writes invisible *markers* into its output, by which the logs know each line's step. A frame may end in the
+middle of one, so such an end is held back until the next frame.
+"""
 
 import codecs
 import errno
@@ -57,10 +61,12 @@ class Router:
         if source.attempt != self._attempt:
             self.close()
             self._attempt = source.attempt
+
         pending = self._pending.setdefault(source, _Pending())
         joined = pending.marker + data
         end = len(joined) - (partial_marker_length(joined) if data else 0)
         pending.marker = joined[end:]
+
         output, *messages = split_at_messages(joined[:end])
         self._emit(source, strip_marks(output)[0], final=not data)
         for message in messages:
@@ -110,6 +116,7 @@ class Router:
         if pending.line and (final or len(pending.line) > _LONGEST_LINE):
             lines = [*lines, pending.line]
             pending.line = ""
+
         self._write(source.stream, _encode(prefix, lines))
         if wanted := self._layout.filters.get(NAMES[source.stream]):
             matching = [line for line in lines if any(text in line for text in wanted)]
@@ -138,9 +145,9 @@ def _encode(prefix: str, lines: list[str]) -> bytes:
 
 
 def _write_all(descriptor: int, data: bytes) -> None:
-    left = memoryview(data)
-    while left:
+    remaining = memoryview(data)
+    while remaining:
         try:
-            left = left[os.write(descriptor, left) :]
+            remaining = remaining[os.write(descriptor, remaining) :]
         except BlockingIOError:  # another process has made the shared stream non-blocking
             select.select([], [descriptor], [])

@@ -50,9 +50,11 @@ class Backend:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
         if self.hosts:
             return [*own_command("zrun.launch.supervisor.ssh_agents"), run_dir, *self.hosts]
+
         arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
         arguments += ["--node", self.node] if self.node else []
         arguments += ["--refer", self.host, str(self.referral_port)] if self.referral_port else []
+
         agent = [self.program, *arguments] if self.program else zrun(*arguments)
         return [*self.agents, *agent, "--respawn"] if self.agents else agent
 
@@ -69,13 +71,13 @@ def backend_path(folder: RunFolder) -> Path:
     return folder.root / "reach.json"
 
 
-def write(folder: RunFolder, reach: Backend) -> None:
+def write(folder: RunFolder, backend: Backend) -> None:
     """Store the backend. Every launch rewrites it, because a run may resume somewhere else."""
-    atomic_files.write_json(backend_path(folder), asdict(reach))
+    atomic_files.write_json(backend_path(folder), asdict(backend))
 
 
 def read(folder: RunFolder) -> Backend:
-    """A field that another release wrote is ignored, and one that it did not write has its default."""
+    """Read the stored backend. Another release may have written it, so fields may be unknown or missing."""
     stored = read_json(backend_path(folder))
     known = {field.name: stored[field.name] for field in fields(Backend) if field.name in stored}
     return Backend(**known | {name: tuple(known.get(name, ())) for name in ("agents", "hosts")})

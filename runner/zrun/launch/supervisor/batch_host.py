@@ -56,7 +56,7 @@ def _coordinator_listens(folder: RunFolder) -> bool:
 
 
 def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled: bool = False) -> None:
-    """Only Slurm's word counts: nobody has ended the job, and its nodes no longer include the batch host."""
+    """Requeue the job if Slurm says that nobody has ended it, and that its nodes no longer include the batch host."""
     facts = describe(job.id)
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
     if not is_unfinished or facts.get("Restarts") != str(job.restarts):
@@ -73,7 +73,10 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled
 
 
 def _must_wait(folder: RunFolder, nodes: list[str]) -> bool:
-    """Tell all nodes of the requeue. Their ranks may still be training, if the first node had none."""
+    """Tell all nodes of the requeue, and return whether any of them holds it back.
+
+    Their ranks may still be training, if the first node had none.
+    """
     try:
         holders = [node for node in nodes if requeue_hold.announce_requeue(folder, node)]
     except OSError:

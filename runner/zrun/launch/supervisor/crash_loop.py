@@ -29,5 +29,5 @@ def crashed(code: int | None, lived_s: float) -> bool:
 def last_message(log: Path) -> str:
     """The exception at the end of a log, or else its last line; empty if there is none."""
     lines = "\n".join(map(format_for_display, read_tail(log).splitlines())).splitlines()
-    last = [line[:500] for line in reversed(lines) if line[:1].strip()][:3]  # frames and hints are indented
-    return next(filter(_EXCEPTION.match, last), last[0] if last else "")
+    newest_first = [line[:500] for line in reversed(lines) if line[:1].strip()][:3]  # frames and hints are indented
+    return next(filter(_EXCEPTION.match, newest_first), newest_first[0] if newest_first else "")

@@ -1,4 +1,8 @@
-"""Supervises a launch whose coordinator and agent are those of the command above it (core/ipc/guests.py)."""
+"""Supervises a *guest*: a launch that uses the coordinator and the agent of the command above it.
+
+A command that runs as a job has those two processes already, so its launches need not start more. core/ipc/guests.py
+has the protocol.
+"""
 
 import os
 import select

@@ -31,6 +31,7 @@ from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision, hold
 from zrun.launch.supervisor.waking import Waker
 
 ORPHANS_S: Final = 15.0
+"""At the end, how long the job's orphaned processes get to exit before they are killed."""
 ADOPTED_POLL_S: Final = 0.1
 REPLACES: Final = "--replaces"
 """The argument of a supervisor that takes the place of a dead one within the same launch."""
@@ -39,7 +40,14 @@ Command = Callable[[], list[str]]
 
 
 class Supervisor(Supervision[Child]):
-    """Runs the coordinator and the agent as processes. The `*_command` callables build each start's command line."""
+    """Runs the coordinator and the agent as child processes. The loop is in `Supervision`.
+
+    It first adopts what an earlier supervisor has left running. Between turns, it sleeps on a pipe that every signal
+    writes to, including the SIGCHLD of a child's exit. SIGTERM does not end it, but makes it ask the coordinator to
+    preempt or stop the job. After the job's end, SIGTERM means that the viewer has read the verdict.
+
+    The `*_command` callables build each start's command line. With `term_stops`, the run is under Slurm.
+    """
 
     def __init__(
         self,
@@ -56,10 +64,12 @@ class Supervisor(Supervision[Child]):
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
         self.replaces = replaces
         self.on_term = "" if term_stops else "preempt"  # under Slurm, it depends on the reason
+        # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command
         self.agent_command = agent_command
         self.preempt_due: float | None = None
+        """When to send the request for a SIGTERM. It is None before the signal, and infinite once it was sent."""
         self._waker = Waker()
         self._lost_nodes = lost_nodes
 
@@ -105,12 +115,13 @@ class Supervisor(Supervision[Child]):
 
     def _take_over(self) -> None:
         """Adopt what a dead supervisor has left. A new launch kills the old coordinator, which has not answered it."""
-        for name, old in living_children(self.folder).items():
+        for name, survivor in living_children(self.folder).items():
             child = self.coordinator if name == self.coordinator.name else self.agent
             if child is self.coordinator and not self.replaces:
-                send(old.pid, signal.SIGKILL, old.started)
-            elif child.adopt(old.pid):
-                log(f"adopted {name} {old.pid}")
+                send(survivor.pid, signal.SIGKILL, survivor.started)
+            elif child.adopt(survivor.pid):
+                log(f"adopted {name} {survivor.pid}")
+
         if self.replaces:
             log("replacing a supervisor that has died")
             self.port = urlsplit(read_coordinator(self.folder)["address"]).port or 0
@@ -129,6 +140,7 @@ class Supervisor(Supervision[Child]):
         """Send a pending preempt or stop request, retrying every second until the coordinator accepts it."""
         if self.preempt_due is None or now < self.preempt_due:
             return
+
         self.on_term = self.on_term or slurm_job.request_for_term()
         try:
             with Target(self.folder.job, "", self.folder).client(timeout_s=2.0) as client:
@@ -156,6 +168,7 @@ class Supervisor(Supervision[Child]):
             due.append(self.preempt_due)
         if self.agent.adopted or self.coordinator.adopted:
             due.append(now + ADOPTED_POLL_S)
+
         timeout = max(0.01, min(due) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
@@ -169,12 +182,14 @@ class Supervisor(Supervision[Child]):
         if self.failed:
             self.coordinator.signal(self.ends_coordinator)
         self.agent.signal(signal.SIGTERM)
-        session = (self.agent.pid, self.agent.started)
+
+        agent_session = (self.agent.pid, self.agent.started)
         coordinator = self.coordinator
         if not self._wait_until(lambda: not self.agent.pid and not self.coordinator.pid, AGENT_LEAVES_S):
-            for pid, started in (session, (coordinator.pid, coordinator.started)):
+            for pid, started in (agent_session, (coordinator.pid, coordinator.started)):
                 if pid:
                     kill_session(pid, started)
+
         if not self._wait_until(lambda: not children_of(os.getpid()), ORPHANS_S):
             for pid in children_of(os.getpid()):
                 send(pid, signal.SIGKILL)
@@ -219,23 +234,31 @@ def main() -> int:
     except locks.NoLocksError as error:
         log(f"{error}: {error.hint}")
         return error.exit_code
+
     replaces = REPLACES in sys.argv
     if (offer := descriptors.Offer.from_env()) is not None and not replaces:  # they were lost with the first one
         descriptors.serve(offer)
+
     run_dir = str(folder.root)
-    way = backend.read(folder)
-    if way.is_slurm_job_file:
+    run_backend = backend.read(folder)
+    if run_backend.is_slurm_job_file:
         slurm_job.prepare_srun()
+
     return Supervisor(
         folder,
-        lambda at: zrun(
-            "coordinator", "--embedded", run_dir, "--port", str(way.port or at), *way.coordinator_options()
+        lambda last_port: zrun(
+            "coordinator",
+            "--embedded",
+            run_dir,
+            "--port",
+            str(run_backend.port or last_port),
+            *run_backend.coordinator_options(),
         ),
-        lambda: way.agents_command(run_dir, zrun),
+        lambda: run_backend.agents_command(run_dir, zrun),
         port,
-        term_stops=way.term_stops,
+        term_stops=run_backend.term_stops,
         replaces=replaces,
-        lost_nodes=_watch_lost_nodes(folder) if way.is_slurm_job_file else None,
+        lost_nodes=_watch_lost_nodes(folder) if run_backend.is_slurm_job_file else None,
     ).run()
 
 

@@ -33,11 +33,12 @@ def guard(work: Callable[[], int]) -> int:
             file=sys.stderr,
         )
         return 1
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGCHLD})
+
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGCHLD})
     child = os.fork()
     if child:
         return _run_init(child)
-    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
     return work()
 
 
@@ -60,18 +61,19 @@ def _run_init(child: int) -> int:
 
     code: int | None = None
     while True:
-        for pid, ended in reap():
+        for pid, status in reap():
             if pid == child:
-                code = ended if ended >= 0 else 128 - ended
-        left = [child] if code is None else _programs()
-        if code is not None and not left:
+                code = status if status >= 0 else 128 - status
+        remaining = [child] if code is None else _programs()
+        if code is not None and not remaining:
             return code
-        came = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
-        if came is None or came.si_signo == signal.SIGCHLD:
+
+        received = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
+        if received is None or received.si_signo == signal.SIGCHLD:
             continue
-        if came.si_code != _SI_KERNEL or came.si_signo == signal.SIGHUP:
-            for pid in left:
-                send(pid, came.si_signo)
+        if received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP:
+            for pid in remaining:
+                send(pid, received.si_signo)
 
 
 def _programs() -> list[int]:

@@ -68,10 +68,10 @@ class Child:
 
     def adopt(self, pid: int) -> bool:
         """Monitor a process that an earlier supervisor started. Return False if it has exited."""
-        found = read_stat(pid)
-        if found is None or not found.alive:
+        stat = read_stat(pid)
+        if stat is None or not stat.alive:
             return False
-        self.pid, self.started, self.born = pid, found.started, time.monotonic()
+        self.pid, self.started, self.born = pid, stat.started, time.monotonic()
         return True
 
     def died(self, code: int | None, *, short_s: float, now: float) -> None:
@@ -82,6 +82,7 @@ class Child:
         self._process = None
         self.last_exit = code
         self.deaths += 1
+
         lived_s = now - self.born
         stable = lived_s >= short_s and not crash_loop.crashed(code, lived_s)
         self.not_before = now + self.restarts.record_exit(code, lived_s, reset_backoff=stable)

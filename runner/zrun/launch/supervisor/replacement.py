@@ -52,6 +52,7 @@ class SupervisorWatch:
             time.sleep(PAUSE_S)
         else:
             return  # started by hand, through srun or over ssh
+
         while True:
             self._wait_for_end()
             time.sleep(PAUSE_S if self._tries < NEVER_CAME_UP else crash_loop.STABLE_S)
@@ -61,6 +62,7 @@ class SupervisorWatch:
                 self._replace()
 
     def _is_listed(self) -> bool:
+        """Whether the supervisor's state file names this process as one of its children."""
         return any(child.pid == os.getpid() for child in living_children(self._folder).values())
 
     def _wait_for_end(self) -> None:
@@ -78,6 +80,7 @@ class SupervisorWatch:
         if self._tries >= NEVER_CAME_UP and list(living_children(self._folder)) == ["coordinator"]:
             os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
             return
+
         self._tries += 1
         with suppress(OSError), open_log(self._folder.supervisor_log) as log:  # the next round tries again
             process = subprocess.Popen(

@@ -30,6 +30,7 @@ class SlurmJob:
     task: str = ""
 
     def written(self) -> str:
+        """Serialize the job, for `read`."""
         return f"{self.id} {self.restarts} {self.task}".rstrip()
 
     def name_in(self, facts: dict[str, str]) -> str:
@@ -61,8 +62,8 @@ def other_nodes() -> list[str]:
     """Return the addresses that Slurm uses for the allocation's other nodes."""
     here = env.get("SLURMD_NODENAME")
     output = run("scontrol", "--oneliner", "show", "node", env.get("SLURM_JOB_NODELIST")).stdout
-    found = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines()]
-    return [node.get("NodeAddr") or node["NodeName"] for node in found if node.get("NodeName", here) != here]
+    nodes = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines()]
+    return [node.get("NodeAddr") or node["NodeName"] for node in nodes if node.get("NodeName", here) != here]
 
 
 def node_count() -> int:
@@ -93,6 +94,7 @@ def gpus_from_tasks() -> str:
     )
     if per_task is None:
         return ""
+
     layout = env.get("SLURM_TASKS_PER_NODE", "1")  # such as 8(x2),4
     if "," in layout:
         raise UsageError(
@@ -163,7 +165,7 @@ def _seconds_to_limit(facts: dict[str, str]) -> float | None:
 
 
 def first_seconds_left() -> float:
-    """The same according to the limit at this step's start, for a container without scontrol. Needs Slurm 23.02."""
+    """Like `seconds_left`, but by the limit at this step's start. It needs no scontrol, but Slurm 23.02."""
     end = env.get("SLURM_JOB_END_TIME")
     return int(end) - time.time() if end.isdecimal() else math.inf
 
@@ -210,9 +212,10 @@ def requeue_without(job: SlurmJob, node: str) -> str:
     name = job.name_in(facts)
     if facts.get("ReqNodeList") != "(null)":
         return "the job requires specific nodes" if facts else "slurmctld does not answer"
+
     excluded = f"{facts.get('ExcNodeList', '(null)')},{node}".removeprefix("(null),")
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue signals us, and only a pending job can be updated
     for command in (("requeue", name), ("update", f"JobId={name}", f"ExcNodeList={excluded}")):
-        if (done := run("scontrol", *command)).returncode:
-            return done.stderr.strip() or f"scontrol {command[0]} failed"
+        if (scontrol := run("scontrol", *command)).returncode:
+            return scontrol.stderr.strip() or f"scontrol {command[0]} failed"
     return ""

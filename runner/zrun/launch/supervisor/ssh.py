@@ -32,8 +32,8 @@ MAX_PARALLEL: Final = 32
 
 def ssh(host: str, *remote: str) -> list[str]:
     """Build an ssh command that runs `remote` under sh, regardless of the login shell."""
-    own = shlex.split(env.get(env.SSH)) or ["ssh"]
-    return [*own, *OPTIONS, "--", host, *([shlex.join(["exec", "sh", "-c", " ".join(remote)])] if remote else [])]
+    program = shlex.split(env.get(env.SSH)) or ["ssh"]
+    return [*program, *OPTIONS, "--", host, *([shlex.join(["exec", "sh", "-c", " ".join(remote)])] if remote else [])]
 
 
 def build_remote_command(*arguments: str) -> str:
@@ -45,17 +45,17 @@ def build_remote_command(*arguments: str) -> str:
 
 def resolve_host(host: str) -> str:
     """Resolve an alias, user@host or host name through the ssh configuration."""
-    own = shlex.split(env.get(env.SSH)) or ["ssh"]
+    program = shlex.split(env.get(env.SSH)) or ["ssh"]
     try:
         output = subprocess.run(
-            [*own, "-G", "--", host], capture_output=True, text=True, timeout=10, check=False
+            [*program, "-G", "--", host], capture_output=True, text=True, timeout=10, check=False
         ).stdout
     except FileNotFoundError:
-        raise UsageError(f"{own[0]} was not found on this machine", "install an OpenSSH client") from None
+        raise UsageError(f"{program[0]} was not found on this machine", "install an OpenSSH client") from None
     except subprocess.TimeoutExpired:
         return host
-    found = re.search(r"^hostname (\S+)$", output, re.MULTILINE)
-    return found[1] if found else host.rpartition("@")[2]
+    match = re.search(r"^hostname (\S+)$", output, re.MULTILINE)
+    return match[1] if match else host.rpartition("@")[2]
 
 
 def check(hosts: Sequence[str], version: str) -> None:
@@ -73,7 +73,7 @@ def check(hosts: Sequence[str], version: str) -> None:
 def _problem(host: str, version: str) -> str:
     """Return why the host cannot be used, or an empty string if it can."""
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             ssh(host, build_remote_command("--version")),
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -83,12 +83,16 @@ def _problem(host: str, version: str) -> str:
         )
     except subprocess.TimeoutExpired:
         return f"no answer within {TIMEOUT_S:.0f} s"
-    last = (done.stderr.strip() or done.stdout.strip()).splitlines()[-1:]
-    if done.returncode:
-        return "ssh: " * (done.returncode == 255) + (last[0] if last else f"exit code {done.returncode}")
-    found = re.findall(r"zrun (\S+)", done.stdout)[-1:]  # a login shell may print a banner before it
+
+    last_lines = (process.stderr.strip() or process.stdout.strip()).splitlines()[-1:]
+    if process.returncode:
+        return "ssh: " * (process.returncode == 255) + (
+            last_lines[0] if last_lines else f"exit code {process.returncode}"
+        )
+
+    versions = re.findall(r"zrun (\S+)", process.stdout)[-1:]  # a login shell may print a banner before it
     return (
         ""
-        if found == [version]
-        else f"has zrun {' '.join(found) or '(unknown version)'}, but this machine has {version}"
+        if versions == [version]
+        else f"has zrun {' '.join(versions) or '(unknown version)'}, but this machine has {version}"
     )

@@ -24,7 +24,9 @@ from zrun.launch.supervisor.ssh import build_remote_command, ssh
 
 POLL_S: Final = 0.1
 PAUSE_S: Final = (0.5, 30.0)
+"""The shortest and the longest pause before a restart."""
 LIVED_S: Final = 30.0
+"""After an agent has lived this long, the pauses begin anew."""
 FINAL: Final = frozenset({Exit.DONE, Exit.WRONG_USE})
 """Exit codes that a restart would only repeat: dismissed, or an incompatible zrun."""
 REFUSED_S: Final = 300.0
@@ -39,7 +41,9 @@ class Host:
     process: "subprocess.Popen[bytes] | None" = None
     born: float = 0.0
     not_before: float = 0.0
+    """The monotonic time of the next start."""
     over: bool = False
+    """The agent is not started again."""
     restarts: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, streak=1))
 
     def begin(self, address: str, token: str, now: float) -> None:
@@ -57,6 +61,7 @@ class Host:
         code = self.process.poll() if self.process is not None else None
         if self.process is None or code is None:
             return
+
         self.process = None
         lived_s = now - self.born
         backoff_s = self.restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
@@ -73,15 +78,16 @@ class Host:
 
 def supervise(folder: RunFolder, hosts: list[Host]) -> int:
     """Supervise the agents until all have finished. SIGTERM or SIGINT closes all connections."""
-    leaving: list[int] = []
+    stop_signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda got, _frame: leaving.append(got))
+        signal.signal(number, lambda received, _frame: stop_signals.append(received))
+
     while not all(host.over for host in hosts):
         now = time.monotonic()
-        address = None if leaving else read_address(folder)
+        address = None if stop_signals else read_address(folder)
         for host in hosts:
             host.look(now)
-            if leaving:
+            if stop_signals:
                 host.hang_up()
                 host.over |= host.process is None
             elif address and host.process is None and not host.over and now >= host.not_before:

@@ -56,15 +56,17 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
     For one task of a multi-node srun, it preempts the job if the task dies. Slurm may not find it, or would kill it.
     A launch on one node is served by the processes of `host` instead, the job that runs its command, if they can.
     """
-    way = backend.read(folder)
-    tied = way.port and slurm_job.step()
-    old = read_address(folder)
-    port = urlsplit(old).port or 0 if old else 0
+    run_backend = backend.read(folder)
+    ends_with_task = run_backend.port and slurm_job.step()
+    old_address = read_address(folder)
+    port = urlsplit(old_address).port or 0 if old_address else 0
     folder.coordinator.unlink(missing_ok=True)
+
     offer = Offer.from_env()
-    may_be_guest = way == backend.Backend(way.host) and offer is None
+    may_be_guest = run_backend == backend.Backend(run_backend.host) and offer is None
     if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):
         return guest
+
     with open_log(folder.supervisor_log) as log:
         return subprocess.Popen(
             [*own_command("zrun.launch.supervisor.main"), str(folder.root), str(port)],
@@ -74,7 +76,7 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
             cwd=folder.root,
             pass_fds=offer.numbers if offer else (),
             start_new_session=True,
-            preexec_fn=terminate_with_parent() if tied else None,  # noqa: PLW1509 - one system call
+            preexec_fn=terminate_with_parent() if ends_with_task else None,  # noqa: PLW1509 - one system call
         )
 
 

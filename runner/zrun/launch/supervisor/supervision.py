@@ -62,11 +62,11 @@ def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
     last = read_supervisor(folder)
     if last["host"] != socket.gethostname():
         return {}
-    found = {}
+    children = {}
     for name, child in (("coordinator", last["coordinator"]), ("agent", last["agent"])):
         if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
-            found[name] = stat
-    return found
+            children[name] = stat
+    return children
 
 
 def resume_path(folder: RunFolder) -> Path:
@@ -103,12 +103,17 @@ class Supervision(ABC, Generic[C]):
         self.port = port
         self.locks: list[int] = []
         self.ends_coordinator = signal.SIGTERM
+        """The signal that makes the coordinator exit."""
         self.came_up: set[str] = set()
+        """The names of the children that have started properly at least once."""
         self.hurry = False
         """The viewer has the verdict, so the coordinator need not wait for it."""
+
         self.failed = ""
+        """Why the supervision has given up, if it has."""
         self.failed_program = ""
         self.crash_loop = ""
+
         self._files = LaunchFiles(folder)
         self._deletion = deleted_files.DeletionWatch(folder.root)
         self._restored = False
@@ -148,6 +153,7 @@ class Supervision(ABC, Generic[C]):
                 self._time_limit.look()
             starts = [child.not_before for child in self.children if not child.pid]
             self.wait(min(*starts, self._deletion.due_at, self._time_limit.due))
+
         if self.failed:
             self.log(self.failed)
         self.end()
@@ -163,19 +169,23 @@ class Supervision(ABC, Generic[C]):
         return over and not resume_path(self.folder).exists()
 
     def _died(self, child: C, code: int | None, now: float) -> None:
+        """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
         if child is self.coordinator:
             self._learn_port(child)
         elif now - child.born >= SHORT_S or code == 0:
             self.came_up.add(child.name)
+
         child.died(code, short_s=SHORT_S, now=now)
         if child is self.agent and code in (0, crash_loop.GAVE_UP):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
+
         limit = FLAPPING if child.name in self.came_up else NEVER_CAME_UP
         if not self.failed and not self._final():
             looping = child.restarts.streak >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
             cause = crash_loop.last_message(child.log) or f"exit code {code}"
             self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
+
         training = child is self.coordinator and self._may_be_training()
         if child.restarts.streak >= limit and not training and not self._final():
             self.failed_program = child.name
@@ -183,20 +193,23 @@ class Supervision(ABC, Generic[C]):
         self._write_state()
 
     def _may_be_training(self) -> bool:
-        """A local attempt has a folder in shared memory while it runs. Ranks behind srun or ssh cannot be seen."""
+        """Whether ranks may be running, which the supervisor must not give up on.
+
+        A local attempt has a folder in shared memory while it runs. Ranks behind srun or ssh cannot be seen.
+        """
         if not self.agent.pid:
             return False
-        way = backend.read(self.folder)
-        if way.agents or way.hosts:
+        run_backend = backend.read(self.folder)
+        if run_backend.agents or run_backend.hosts:
             return bool(children_of(self.agent.pid))
         return any(SHM.glob(f"zrun-{self.folder.job}-*"))
 
     def _learn_port(self, child: C) -> None:
         """Remember the coordinator's port for its restart. After three failed starts, allow any port."""
-        found = read_coordinator(self.folder)
-        if found["pid"] == child.pid:
+        published = read_coordinator(self.folder)
+        if published["pid"] == child.pid:
             self.came_up.add(child.name)
-            self.port = urlsplit(found["address"]).port or 0
+            self.port = urlsplit(published["address"]).port or 0
         elif child.restarts.streak >= 3:
             self.port = 0
 
@@ -215,11 +228,12 @@ class Supervision(ABC, Generic[C]):
         self._write_state()
 
     def _history_is_lost(self) -> bool:
-        """Without its journal, a new coordinator would run the job again from the start."""
+        """Whether the journal was deleted and no coordinator can restore it. A new one would start the job over."""
         deleted = self._restored or deleted_files.is_missing(self.folder.root)
         return deleted and not self.coordinator.pid and deleted_files.is_missing(self.folder.journal)
 
     def _over(self, now: float) -> bool:
+        """Whether the supervision ends now. Also notes a failure, and dismisses a coordinator that nobody needs."""
         if self._history_is_lost() and not self._final():
             self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
         if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
@@ -227,6 +241,7 @@ class Supervision(ABC, Generic[C]):
             self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
         if self.failed:
             return True
+
         if self.hurry and not self.agent.pid:  # the viewer already has the verdict
             self.coordinator.signal(self.ends_coordinator)
         return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
@@ -247,15 +262,16 @@ class Supervision(ABC, Generic[C]):
                 self._write_state()
 
     def _write_state(self) -> None:
+        """Write the state file, which viewers and a later supervisor read."""
         programs = {
-            c.name: {
-                "pid": c.pid,
-                "started": read_start_time(c.pid) if c.pid else 0,
-                "deaths": c.deaths,
-                "short_lives": c.restarts.streak,
-                "last_exit": c.last_exit,
+            child.name: {
+                "pid": child.pid,
+                "started": read_start_time(child.pid) if child.pid else 0,
+                "deaths": child.deaths,
+                "short_lives": child.restarts.streak,
+                "last_exit": child.last_exit,
             }
-            for c in self.children
+            for child in self.children
         }
         own = {"pid": os.getpid(), "started": read_start_time(os.getpid()), "host": socket.gethostname()}
         facts = {
@@ -265,6 +281,7 @@ class Supervision(ABC, Generic[C]):
             "failed_program": self.failed_program,
             "crash_loop": self.crash_loop,
         }
+
         try:
             atomic_files.write_json(self.folder.supervisor_state, facts)
         except OSError as error:  # a full disk must not end the supervision

@@ -38,15 +38,18 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
     if status["state"] != "RUNNING" or not any(rank["can_save"] for rank in ranks):
         return math.inf
+
     attempt = status["attempts"][-1]
     trained_s = status["now_s"] - (attempt["started_at_s"] or 0.0)
     steps = status["step"] - (attempt["first_step"] or 0)
     step_s = trained_s / max(1, steps)  # with evaluations and the script's own saves
     save_s = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
+
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
     finishes = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
     if finishes or asked_left_s <= 1.5 * lead_s:
         return math.inf
+
     return max(left_s - lead_s, min((left_s - trained_s) / 2, left_s - step_s - save_s - SLACK_S))
 
 
@@ -71,10 +74,12 @@ class TimeLimitWatch:
         if self._end < math.inf:
             with suppress(ZrunError):  # the coordinator is starting, or the job has ended
                 wait_s = self._save_if_due(now)
+
         unknown = left_s is None and self._end == math.inf
         self.due = now + max(POLL_S[0], min(wait_s, abs(self._end - now) / 10, POLL_S[1] / (5 if unknown else 1)))
 
     def _save_if_due(self, now: float) -> float:
+        """Return the time until a save is due, or infinity after asking for it."""
         job = self._folder.job
         left_s = self._end - now
         with Target(job, "", self._folder).client(timeout_s=slurm_job.URGENT_S) as client:
@@ -83,6 +88,7 @@ class TimeLimitWatch:
             wait_s = seconds_until_save(status, left_s, self._spec["preempt"]["grace_s"], asked_left_s)
             if wait_s >= POLL_S[0]:
                 return wait_s
+
             when = f"{format_duration(max(0.0, left_s))} before Slurm's time limit"
             with suppress(OSError):  # the checkpoint then stays, like one of `zrun save`
                 (self._folder.root / OWN_SAVE_REQUEST).touch(0o600)

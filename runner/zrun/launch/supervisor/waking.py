@@ -1,4 +1,4 @@
-"""Continues one of zrun's own processes that has been stopped on its own, for which the job would wait without end."""
+"""Continues one of zrun's own processes that a stray SIGSTOP has stopped. The job would wait for it without end."""
 
 import signal
 from typing import Final
@@ -27,8 +27,8 @@ class Waker:
         if now < self.due:
             return []
         self.due = now + EVERY_S
-        self._stopped = {one: self._stopped.get(one, 0) + 1 for one in processes if _is_stopped(one)}
-        overdue = [one for one, looks in self._stopped.items() if looks > _LOOKS]
+        self._stopped = {process: self._stopped.get(process, 0) + 1 for process in processes if _is_stopped(process)}
+        overdue = [process for process, looks in self._stopped.items() if looks > _LOOKS]
         for process in overdue:
             send(process.pid, signal.SIGCONT, process.started)
         return overdue

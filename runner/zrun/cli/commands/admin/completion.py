@@ -15,8 +15,8 @@ def completion(shell: str, as_json: bool) -> int:
 
     from zrun.cli.main import cli
 
-    found = get_completion_class(shell)
-    assert found is not None
-    script = found(cli, {}, "zrun", "_ZRUN_COMPLETE").source()
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    script = completion_class(cli, {}, "zrun", "_ZRUN_COMPLETE").source()
     console.put_json({"shell": shell, "script": script}) if as_json else console.put(script)
     return 0

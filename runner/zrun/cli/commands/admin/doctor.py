@@ -78,6 +78,7 @@ def doctor(
         raise UsageError("--gpu tests this machine", "run it on the node, without --nodes, --coordinator or --hooks")
     if env_files and file is None:
         raise UsageError("--env-file sets the variables of a job", "add its FILE")
+
     job = None
     if file is not None:
         from zrun.cli.job_options import load_with_env_files
@@ -87,6 +88,7 @@ def doctor(
     folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
     if gpu:
         return _check_gpus(job, folder, overrides, as_json=as_json)
+
     python, workdir, disabled = (job.python or "", job.workdir, job.disable_hooks) if job else ("", "", [])
     if only_hooks:
         if as_json:
@@ -94,6 +96,7 @@ def doctor(
         else:
             console.put("\n".join(hooks.listing(disabled)))
         return Exit.DONE
+
     address = coordinator or env.get(env.COORDINATOR)
     if nodes or coordinator:
         facts, silent = _probe_nodes(address, python, workdir, folder)
@@ -102,9 +105,10 @@ def doctor(
 
         facts = {"": probe_node(python or default_python(), workdir or ".", folder)}
         silent = []
-    found = [one for node, fact in facts.items() for one in judge_node(node, fact)]
-    found += compare_nodes(facts) if nodes or coordinator else []
-    found += [
+
+    checks = [check for node, fact in facts.items() for check in judge_node(node, fact)]
+    checks += compare_nodes(facts) if nodes or coordinator else []
+    checks += [
         CheckResult(
             "agent", Severity.PROBLEM, "the agent did not answer in time", "check the agent's log on that node", node
         )
@@ -112,17 +116,18 @@ def doctor(
     ]
     if all_reduce:
         with connect(address, timeout_s=_CHECK_TIMEOUT_S) as client:
-            found += judge_node_check(
+            checks += judge_node_check(
                 client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})
             )
+
     if as_json:
-        console.put_json(_to_json(found, facts, disabled))
+        console.put_json(_to_json(checks, facts, disabled))
     else:
-        _show(found)
+        _show(checks)
         console.put("\nhooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
         for line in hooks.summary(disabled):
             console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
-    return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
+    return Exit.DONE if _is_healthy(checks) else Exit.OWN_FAILURE
 
 
 def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], *, as_json: bool) -> int:
@@ -135,20 +140,21 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
 
     workdir, disabled = (job.workdir, job.disable_hooks) if job else (".", [])
     scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
-    found: list[CheckResult] = []
-    keep = False
+    checks: list[CheckResult] = []
+    keep_logs = False
 
     def add(results: Iterable[CheckResult]) -> None:
-        for one in results:
-            found.append(one)
+        for check in results:
+            checks.append(check)
             if not as_json:
-                _show([one])
+                _show([check])
 
     try:
         runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
         facts = probe_node(runs.spec.python or default_python(), workdir, folder)
         add(judge_node("", facts))
-        first = len(found)
+
+        first_gpu_check = len(checks)
         gpus, error = runs.find_gpus()
         if not gpus:
             text = f"the job's torch finds no GPU that it can use with NCCL{f': {error}' if error else ''}"
@@ -157,24 +163,30 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
             if not as_json:
                 console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
             add(check_gpus(runs, len(gpus)))
-            keep = any(one.way_out for one in found[first:])
+            keep_logs = any(check.way_out for check in checks[first_gpu_check:])
     finally:
-        if not keep:
+        if not keep_logs:
             shutil.rmtree(scratch, ignore_errors=True)
+
     settings = [*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *overrides]
-    results = [one for one in found[:first] if one.weight is not Severity.OK] + found[first:]
+    results = [check for check in checks[:first_gpu_check] if check.weight is not Severity.OK] + checks[
+        first_gpu_check:
+    ]
     anonymizer = _make_anonymizer(job, runs.variables, [folder, str(scratch), runs.spec.python or ""])
     report = format_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, results, anonymizer)
     file = _write_report(report)
+
     if as_json:
-        more = {"report": report, "report_file": file, "logs": str(scratch) if keep else None}
-        console.put_json(_to_json(found, {"": facts}, runs.spec.disable_hooks) | more)
+        more = {"report": report, "report_file": file, "logs": str(scratch) if keep_logs else None}
+        console.put_json(_to_json(checks, {"": facts}, runs.spec.disable_hooks) | more)
     else:
-        console.put(f"\nthe logs, which are private, are in {scratch}" * keep + "\nthis report is meant for sharing:\n")
+        console.put(
+            f"\nthe logs, which are private, are in {scratch}" * keep_logs + "\nthis report is meant for sharing:\n"
+        )
         console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
         if file:
             console.put(f"\nit is also in {FILE_NAME}")
-    return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
+    return Exit.DONE if _is_healthy(checks) else Exit.OWN_FAILURE
 
 
 def _make_anonymizer(job: "JobSpec | None", variables: Mapping[str, str], folders: list[str]) -> Anonymizer:
@@ -196,16 +208,17 @@ def _write_report(report: str) -> str | None:
     return str(file)
 
 
-def _is_healthy(found: list[CheckResult]) -> bool:
-    return all(one.weight is not Severity.PROBLEM for one in found)
+def _is_healthy(checks: list[CheckResult]) -> bool:
+    return all(check.weight is not Severity.PROBLEM for check in checks)
 
 
-def _to_json(found: list[CheckResult], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
-    listed = [one.to_json() for one in found]
-    return {"healthy": _is_healthy(found), "findings": listed, "facts": facts, "hooks": hooks.to_json(disabled)}
+def _to_json(checks: list[CheckResult], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
+    listed = [check.to_json() for check in checks]
+    return {"healthy": _is_healthy(checks), "findings": listed, "facts": facts, "hooks": hooks.to_json(disabled)}
 
 
 def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the facts of each node of the coordinator, and the names of the nodes that did not answer."""
     if not address:
         raise UsageError(
             "--nodes requires a coordinator", "pass --coordinator URL, or omit --nodes to check this machine"
@@ -220,13 +233,14 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
     return answer["nodes"], answer["silent"]
 
 
-def _show(found: list[CheckResult]) -> None:
-    last = None
-    for one in sorted(found, key=lambda one: one.node):
-        if one.node != last and (one.node or last is not None):
-            console.put(f"\n{one.node}" if last is not None else one.node)
-        last = one.node
-        word, style = _SIGNS[one.weight]
-        console.put(f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.clean(one.text)}")
-        if one.way_out:
-            console.put(f"{'':>8}  -> {one.way_out}")
+def _show(checks: list[CheckResult]) -> None:
+    """Print the checks, grouped by node. Those that belong to no node come first, without a heading."""
+    previous_node = None
+    for check in sorted(checks, key=lambda check: check.node):
+        if check.node != previous_node and (check.node or previous_node is not None):
+            console.put(f"\n{check.node}" if previous_node is not None else check.node)
+        previous_node = check.node
+        word, style = _SIGNS[check.weight]
+        console.put(f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.clean(check.text)}")
+        if check.way_out:
+            console.put(f"{'':>8}  -> {check.way_out}")

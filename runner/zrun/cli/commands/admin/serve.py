@@ -1,4 +1,4 @@
-"""`zrun coordinator` and `zrun agent`."""
+"""`zrun coordinator` and `zrun agent`: check the options, and run that service in the foreground."""
 
 import sys
 from pathlib import Path
@@ -65,6 +65,7 @@ def coordinator(
         raise UsageError("specify either --dir DIR (multiple jobs) or --embedded RUN_DIR (one job)")
     if (tls_cert is None) != (tls_key is None):
         raise UsageError("--tls-cert and --tls-key must be used together")
+
     with long_lived_objects():
         _import_structlog()
         from zrun.coordinator.main import STOPPED_BY_SIGNAL, CoordinatorConfig, run_coordinator
@@ -130,14 +131,16 @@ def agent(
         raise UsageError("specify either --join URL (a remote coordinator) or --embedded RUN_DIR (one job)")
     for address in join.strip(" ,").split(",") if join is not None else ():
         parse_address(address.strip(), ("http", "https", "ws", "wss"))  # an invalid address would be retried forever
+
     stdin_token = sys.stdin.readline().strip() if token_file == Path("-") else ""
-    named = None if stdin_token else token_file or (Path(path) if (path := env.get(env.TOKEN_FILE)) else None)
-    if join is not None and not stdin_token and named is None:
+    token_path = None if stdin_token else token_file or (Path(path) if (path := env.get(env.TOKEN_FILE)) else None)
+    if join is not None and not stdin_token and token_path is None:
         raise UsageError(
             "a token is needed to join", "give --token-file FILE; `zrun token` prints a coordinator's token"
         )
-    if named is not None and not named.is_file():
-        raise UsageError(f"no token file {named}")
+    if token_path is not None and not token_path.is_file():
+        raise UsageError(f"no token file {token_path}")
+
     if respawn:
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"], embedded if own_env else None)
     with long_lived_objects():
@@ -148,7 +151,7 @@ def agent(
     config = AgentConfig(
         url=join,
         run_dir=embedded,
-        token_file=named if join else None,
+        token_file=token_path if join else None,
         given_token=stdin_token,
         node=node or env.get("SLURMD_NODENAME"),
         notice_file=notice,
@@ -163,6 +166,7 @@ def agent(
 
 
 def _watch_supervisor(run_dir: Path | None) -> None:
+    """If this service belongs to one run, have it replace that run's supervisor should it die."""
     if run_dir is not None:
         from zrun.launch.supervisor.replacement import SupervisorWatch
 
@@ -170,8 +174,9 @@ def _watch_supervisor(run_dir: Path | None) -> None:
 
 
 def _import_structlog() -> None:
-    """Hide rich and greenlet, which it would import for features that JSON logs do not use."""
+    """Import structlog without rich and greenlet, which it would load for features that JSON logs do not use."""
     hidden = {"rich", "greenlet"} - sys.modules.keys()
+    # An import of a name that maps to None fails.
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]
     try:
         import structlog  # noqa: F401

@@ -62,31 +62,34 @@ def token(
         return _create_join_token(
             directory, coordinator or env.get(env.COORDINATOR), parse_duration(valid or "1h"), as_json
         )
+
     if workload is not None:
-        found = _derive_for_workload(
+        access_token = _derive_for_workload(
             job or "", workload, make_token(directory) if directory else token_from_env(), valid
         )
         if output is not None:
-            atomic_files.write_bytes(output, f"{found}\n".encode(), mode=0o600)
+            atomic_files.write_bytes(output, f"{access_token}\n".encode(), mode=0o600)
         else:
-            console.put_json({"token": found}) if as_json else console.put(found)
+            console.put_json({"token": access_token}) if as_json else console.put(access_token)
         return 0
+
     if output is not None:
         raise UsageError("--output needs --workload", "redirect the output instead")
     if directory is not None:
         source = {"dir": str(directory)}
-        found = make_token(directory)
-        only = job or ""
+        access_token = make_token(directory)
+        job_id = job or ""
     else:
         target = find(job)
         source = {"job": target.job}
-        found = _read_admin_token(target)
-        only = target.job
+        access_token = _read_admin_token(target)
+        job_id = target.job
+
     if scope != Scope.ADMIN:
-        found = _derive_scoped(found, Scope(scope), only, valid)
+        access_token = _derive_scoped(access_token, Scope(scope), job_id, valid)
     elif valid:
         raise UsageError("the admin token cannot expire", "use --valid with --scope viewer, agent or worker")
-    console.put_json({**source, "token": found}) if as_json else console.put(found)
+    console.put_json({**source, "token": access_token}) if as_json else console.put(access_token)
     return 0
 
 
@@ -108,10 +111,10 @@ def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str
 
 
 def _read_admin_token(target: Target) -> str:
-    found = token_from_env() if target.coordinator else read_token(target.folder) if target.folder else ""
-    if not found:
+    admin_token = token_from_env() if target.coordinator else read_token(target.folder) if target.folder else ""
+    if not admin_token:
         raise NotFoundError(f"no token is known for {target.job}")
-    return found
+    return admin_token
 
 
 def _create_join_token(directory: Path | None, address: str, valid_s: float, as_json: bool) -> int:
@@ -120,20 +123,21 @@ def _create_join_token(directory: Path | None, address: str, valid_s: float, as_
     if directory is not None:
         folder = RunFolder(directory)
         address = read_address(folder) or ""
-        known = read_token(folder)
+        admin_token = read_token(folder)
     else:
-        known = token_from_env()
+        admin_token = token_from_env()
     if not address:
         raise UsageError(
             "--join requires a running coordinator", "pass --dir DIR or --coordinator URL, or set ZRUN_COORDINATOR"
         )
-    with Client(address, known) as client:
-        made = client.call("POST", "/api/nodes/join-token", body={"valid_s": valid_s})
+
+    with Client(address, admin_token) as client:
+        response = client.call("POST", "/api/nodes/join-token", body={"valid_s": valid_s})
     if as_json:
-        console.put_json({**made, "address": address})
+        console.put_json({**response, "address": address})
     else:
         console.say(f"save this token to FILE on the new node, then run: zrun agent --join {address} --token-file FILE")
-        console.put(made["token"])
+        console.put(response["token"])
     return 0
 
 

@@ -42,28 +42,30 @@ def import_(
     mapping = dict(pair.partition("=")[::2] for pair in pairs)
     if len(mapping) < len(pairs) or not all(mapping.values()):
         raise UsageError("--map takes COMPONENT=KEY, once for each component", "for example: --map model=ema")
+
     target = Path(to or f"{Path(source).resolve().stem}-imported")
-    done = convert("import", Path(source), target, step=step, only_model=only_model, mapping=mapping)
+    report = convert("import", Path(source), target, step=step, only_model=only_model, mapping=mapping)
     if as_json:
-        console.put_json(done)
+        console.put_json(report)
         return Exit.DONE
-    console.put(done["path"])
-    parts = [name if key in {name, "."} else f"{name} (from {key})" for name, key in done["components"].items()]
-    console.say(console.clean(f"zrun: imported step {done['step']}: {', '.join(parts)}"))
-    if done["left_out"]:
-        console.say(console.one_line(f"zrun: not imported: {', '.join(done['left_out'])}"))
-    console.say(f"  start from it: zrun launch job.yaml --set {shlex.quote('checkpoint.resume=' + done['path'])}")
+
+    console.put(report["path"])
+    parts = [name if key in {name, "."} else f"{name} (from {key})" for name, key in report["components"].items()]
+    console.say(console.clean(f"zrun: imported step {report['step']}: {', '.join(parts)}"))
+    if report["left_out"]:
+        console.say(console.one_line(f"zrun: not imported: {', '.join(report['left_out'])}"))
+    console.say(f"  start from it: zrun launch job.yaml --set {shlex.quote('checkpoint.resume=' + report['path'])}")
     return Exit.DONE
 
 
 def export(source: StoragePath, target: Path, options: dict[str, Any], *, as_json: bool) -> None:
-    done = convert("export", source, target, **options)
+    report = convert("export", source, target, **options)
     if as_json:
-        console.put_json(done)
+        console.put_json(report)
     else:
-        for file, size in done["files"].items():
+        for file, size in report["files"].items():
             console.put(f"{target / file}  {console.size(size)}")
-    for warning in done["warnings"]:
+    for warning in report["warnings"]:
         console.say(console.clean(f"zrun: {warning}"))
 
 
@@ -84,6 +86,7 @@ def convert(command: str, source: StoragePath, target: Path, **options: Any) -> 
     """Run zrun.convert and return its result. Raises ZrunError."""
     request = {"command": command, "source": str(source), "target": str(target), "options": options}
     command_line, variables = _converter()
+
     with tempfile.NamedTemporaryFile(prefix="zrun-convert-") as output:
         program = [*command_line, json.dumps(request), output.name]
         child = subprocess.Popen(program, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
@@ -92,15 +95,17 @@ def convert(command: str, source: StoragePath, target: Path, **options: Any) -> 
         finally:
             child.terminate()  # after Ctrl-C, it removes its unfinished output
             child.wait()
+
         if code < 0:
             raise ZrunError(
                 f"the {command} was killed by signal {-code}", "check whether the machine ran out of memory"
             )
         if code:
             raise ZrunError(f"the {command} failed with exit code {code}", "see the messages above")
-        result: dict[str, Any] = json.load(output)
-    if "error" in result:
-        error = ZrunError(console.clean(result["error"]), console.clean(result["hint"]))
-        error.exit_code = Exit(result["exit"])
+        report: dict[str, Any] = json.load(output)
+
+    if "error" in report:
+        error = ZrunError(console.clean(report["error"]), console.clean(report["hint"]))
+        error.exit_code = Exit(report["exit"])
         raise error
-    return result
+    return report

@@ -59,23 +59,24 @@ def ls(where: str | None, as_json: bool) -> int:
         head = ["step", "state", "marks", "size", "ranks", "strategy", "attempt", "saved", "reason"]
         cells = [
             [
-                str(r["step"]),
-                r["state"],
-                ",".join(mark.replace("_", "-") for mark in ("pinned", "being_read") if r[mark]) or "-",
-                console.size(r["bytes"]),
-                str(r["world_size"] or "-"),
-                r["strategy"] or "-",
-                str(r["attempt"] or "-"),
-                r["saved_at"] or "-",
-                r["reason"],
+                str(row["step"]),
+                row["state"],
+                ",".join(mark.replace("_", "-") for mark in ("pinned", "being_read") if row[mark]) or "-",
+                console.size(row["bytes"]),
+                str(row["world_size"] or "-"),
+                row["strategy"] or "-",
+                str(row["attempt"] or "-"),
+                row["saved_at"] or "-",
+                row["reason"],
             ]
-            for r in rows
+            for row in rows
         ]
         console.put(console.table(head, cells))
+
     with suppress(ZrunError):  # `where` may be a directory instead of a job
         job = find(where)
-        if own := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
-            console.say(f"zrun: the script's own newest checkpoint is of step {own['step']}: {own['path']}")
+        if save := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
+            console.say(f"zrun: the script's own newest checkpoint is of step {save['step']}: {save['path']}")
     return 0
 
 
@@ -92,18 +93,22 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
     from zrun.formats.checkpoint import verify as checking
 
     directory = resolve_directory(where)
-    found = manifest.scan(directory)
-    chosen = found if step is None else [find_step(directory, found, step)]
+    checkpoints = manifest.scan(directory)
+    chosen = checkpoints if step is None else [find_step(directory, checkpoints, step)]
     if not chosen:
         raise NotFoundError(f"no checkpoint in {directory}")
+
     results: list[dict[str, Any]] = []
-    with progress_bar("verifying", sum(f.manifest.bytes for f in chosen if f.manifest)) as advance:
-        for one in chosen:
-            result = checking.verify(one.path, advance)
-            problems = result.problems
-            if result.ok or result.damage:
-                _record_verification(one, result.damage)
-            results.append({**to_row(one), "ok": not problems, "problems": problems})
+    with progress_bar(
+        "verifying", sum(checkpoint.manifest.bytes for checkpoint in chosen if checkpoint.manifest)
+    ) as advance:
+        for checkpoint in chosen:
+            verification = checking.verify(checkpoint.path, advance)
+            problems = verification.problems
+            if verification.ok or verification.damage:
+                _record_verification(checkpoint, verification.damage)
+            results.append({**to_row(checkpoint), "ok": not problems, "problems": problems})
+
     if as_json:
         console.put_json(results)
     for row in results if not as_json else ():
@@ -156,69 +161,75 @@ def export(
         raise UsageError("--component requires --format, and cannot be combined with --model")
     if config and kind != "hf":
         raise UsageError("--config requires --format hf")
+
     directory = resolve_directory(where)
-    one = select_checkpoint(directory, where, step)
-    if one.manifest is None or one.state != "complete":
-        raise NotFoundError(f"the checkpoint of step {one.step} is {one.state}: {one.reason}")
-    target = to or Path(f"{one.manifest.name}-{one.path.name}")
+    checkpoint = select_checkpoint(directory, where, step)
+    if checkpoint.manifest is None or checkpoint.state != "complete":
+        raise NotFoundError(f"the checkpoint of step {checkpoint.step} is {checkpoint.state}: {checkpoint.reason}")
+    target = to or Path(f"{checkpoint.manifest.name}-{checkpoint.path.name}")
     if kind:
         options = {"kind": kind, "only_model": only_model, "component": component, "config": config}
-        convert.export(one.path, target, options, as_json=as_json)
+        convert.export(checkpoint.path, target, options, as_json=as_json)
         return Exit.DONE
-    with progress_bar("exporting", exporting.export_bytes(one.manifest, only_model=only_model)) as advance:
-        done = exporting.export(one.path, target, consolidate=consolidate, only_model=only_model, on_bytes=advance)
+
+    with progress_bar("exporting", exporting.export_bytes(checkpoint.manifest, only_model=only_model)) as advance:
+        report = exporting.export(
+            checkpoint.path, target, consolidate=consolidate, only_model=only_model, on_bytes=advance
+        )
     if as_json:
-        console.put_json({**asdict(done), "folder": str(done.folder.absolute())})
-    for file, size in done.files.items() if not as_json else ():
-        console.put(f"{done.folder / file}  {console.size(size)}")
-    if done.left_out:
-        console.say(f"zrun: skipped rank-local tensor shards: {', '.join(done.left_out)}")
-    if done.omitted:
+        console.put_json({**asdict(report), "folder": str(report.folder.absolute())})
+    for file, size in report.files.items() if not as_json else ():
+        console.put(f"{report.folder / file}  {console.size(size)}")
+
+    if report.left_out:
+        console.say(f"zrun: skipped rank-local tensor shards: {', '.join(report.left_out)}")
+    if report.omitted:
         console.say(
-            f"zrun: {len(done.omitted)} frozen tensors were not exported, because the checkpoint has only their "
+            f"zrun: {len(report.omitted)} frozen tensors were not exported, because the checkpoint has only their "
             "checksums. --format torch adds them from the base model's files or from zrun's copy"
         )
     return Exit.DONE
 
 
-def _record_verification(one: CheckpointInfo, problems: list[str]) -> None:
-    if one.manifest is None:
+def _record_verification(checkpoint: CheckpointInfo, problems: list[str]) -> None:
+    """Mark the checkpoint as damaged, or remove that mark if it has no problems."""
+    if checkpoint.manifest is None:
         return
     try:
-        if problems and one.state == "complete":
-            manifest.mark_damaged(one.path, one.manifest, problems[0])
+        if problems and checkpoint.state == "complete":
+            manifest.mark_damaged(checkpoint.path, checkpoint.manifest, problems[0])
         elif not problems:
-            manifest.unmark_damaged(one.path, one.step)
+            manifest.unmark_damaged(checkpoint.path, checkpoint.step)
     except OSError as error:
-        console.say(f"zrun: {one.path.name} could not be marked: {error.strerror or error}")
+        console.say(f"zrun: {checkpoint.path.name} could not be marked: {error.strerror or error}")
 
 
 def _rows(directory: StoragePath) -> list[dict[str, Any]]:
-    found = manifest.scan(directory)
-    pinned = pins.pinned(directory, found)
+    checkpoints = manifest.scan(directory)
+    pinned = pins.pinned(directory, checkpoints)
     store = get_storage(directory)
     return [
         {
-            **to_row(one),
-            "pinned": one.step in pinned,
-            "being_read": one.manifest is not None and store.being_read(one.path),
+            **to_row(checkpoint),
+            "pinned": checkpoint.step in pinned,
+            "being_read": checkpoint.manifest is not None and store.being_read(checkpoint.path),
         }
-        for one in found
+        for checkpoint in checkpoints
     ]
 
 
 def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     """List the temporary directories of unfinished saves, which are never loaded but use space."""
     now = datetime.now(UTC).timestamp()
-    young = {left.path: left for left in pruning.leftovers(directory, now)}
+    leftovers = {leftover.path: leftover for leftover in pruning.leftovers(directory, now)}
     rows = []
     for path, step, attempt in reversed(pruning.unfinished(directory)):
-        left = young[path]
-        reason = f"{left.what}; last written {console.format_duration(left.age_s)} ago"
+        leftover = leftovers[path]
+        reason = f"{leftover.what}; last written {console.format_duration(leftover.age_s)} ago"
         rows.append(
             {
                 **to_row(CheckpointInfo(path, step, "partial", reason)),
-                "bytes": left.bytes,
+                "bytes": leftover.bytes,
                 "attempt": attempt,
                 "pinned": False,
                 "being_read": False,
@@ -227,15 +238,15 @@ def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     return rows
 
 
-def to_row(found: CheckpointInfo) -> dict[str, Any]:
+def to_row(checkpoint: CheckpointInfo) -> dict[str, Any]:
     """One checkpoint as `--json` shows it."""
-    omitted = found.manifest.omitted if found.manifest is not None else None
+    omitted = checkpoint.manifest.omitted if checkpoint.manifest is not None else None
     return {
-        "step": found.step,
-        "state": found.state,
-        "reason": found.reason,
-        "path": str(found.path),
+        "step": checkpoint.step,
+        "state": checkpoint.state,
+        "reason": checkpoint.reason,
+        "path": str(checkpoint.path),
         "tier": "disk",
-        **{key: getattr(found.manifest, key, None) for key in _MANIFEST_KEYS},
+        **{key: getattr(checkpoint.manifest, key, None) for key in _MANIFEST_KEYS},
         "omitted_bytes": omitted.bytes if omitted is not None else 0,
     }

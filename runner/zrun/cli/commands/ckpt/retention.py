@@ -27,14 +27,15 @@ from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 def pin(step: int, where: str | None, as_json: bool) -> int:
     """Protect the checkpoint of STEP from deletion by the job and by `prune`."""
     directory = resolve_directory(where)
-    one = find_step(directory, manifest.scan(directory, tensors=False), step)
-    if one.state != "complete":
+    checkpoint = find_step(directory, manifest.scan(directory, tensors=False), step)
+    if checkpoint.state != "complete":
         raise UsageError(
-            f"the checkpoint of step {step} is {one.state}: {one.reason}", "only complete checkpoints can be pinned"
+            f"the checkpoint of step {step} is {checkpoint.state}: {checkpoint.reason}",
+            "only complete checkpoints can be pinned",
         )
-    pins.pin(directory, one, current_timestamp())
-    done = {"step": step, "path": str(one.path), "pinned": True}
-    console.put_json(done) if as_json else console.put(f"pinned {one.path}")
+    pins.pin(directory, checkpoint, current_timestamp())
+    report = {"step": step, "path": str(checkpoint.path), "pinned": True}
+    console.put_json(report) if as_json else console.put(f"pinned {checkpoint.path}")
     return Exit.DONE
 
 
@@ -49,8 +50,8 @@ def unpin(step: int, where: str | None, as_json: bool) -> int:
         raise UsageError(
             f"step {step} is not pinned in {directory}", "`zrun ckpt ls` shows which checkpoints are pinned"
         )
-    done = {"step": step, "directory": str(directory), "pinned": False}
-    console.put_json(done) if as_json else console.put(f"unpinned step {step}; the next prune may delete it")
+    report = {"step": step, "directory": str(directory), "pinned": False}
+    console.put_json(report) if as_json else console.put(f"unpinned step {step}; the next prune may delete it")
     return Exit.DONE
 
 
@@ -82,26 +83,34 @@ def prune(
     """
     age_s = parse_duration(older_than)
     directory = resolve_directory(where)
-    decided = pruning.plan_pruning(
+    decisions = pruning.plan_pruning(
         directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
+
     # A draft that has all its parts is the job's newest state. Its next attempt commits it.
     finished = {draft.folder for draft, _ in drafts.find_finished(directory)}
-    left = [leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished]
-    old = [one for one in left if one.age_s >= age_s and not find_added(one.path)]
-    gone = {fate.found.path for fate in decided if not fate.keep} | {one.path for one in old}
-    failed: list[str] = []
+    leftovers = [leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished]
+    old_leftovers = [leftover for leftover in leftovers if leftover.age_s >= age_s and not find_added(leftover.path)]
+
+    deleted_paths = {decision.found.path for decision in decisions if not decision.keep} | {
+        leftover.path for leftover in old_leftovers
+    }
+    errors: list[str] = []
     if not dry_run:
-        gone, failed = _delete(directory, decided, old)
-    rows = [_checkpoint_row(fate, gone) for fate in decided]
-    rows += [_leftover_row(one, gone, "" if one.age_s >= age_s else f", younger than {older_than}") for one in left]
+        deleted_paths, errors = _delete(directory, decisions, old_leftovers)
+
+    rows = [_checkpoint_row(decision, deleted_paths) for decision in decisions]
+    rows += [
+        _leftover_row(leftover, deleted_paths, "" if leftover.age_s >= age_s else f", younger than {older_than}")
+        for leftover in leftovers
+    ]
     if as_json:
         console.put_json({"directory": str(directory), "dry_run": dry_run, "rows": rows})
     else:
         _show(directory, rows, dry_run=dry_run)
-    for text in failed:
+    for text in errors:
         console.say(f"zrun: {text}", "red")
-    return Exit.OWN_FAILURE if failed else Exit.DONE
+    return Exit.OWN_FAILURE if errors else Exit.DONE
 
 
 def _resolve_policy(where: str | None, last: int | None, every: int | None) -> RetentionPolicy:
@@ -110,62 +119,68 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
         return RetentionPolicy(last, every)
     from zrun.spec.job import Keep as Usual
 
-    of_job = read_retention(where)
-    if of_job is None:
+    job_policy = read_retention(where)
+    if job_policy is None:
         raise UsageError(
             "no retention policy: this directory does not belong to a known run",
             "specify how many checkpoints to keep, for example --last 3",
         )
-    usual = Usual()
-    keep = {"last": usual.last, "every_steps": usual.every_steps} | of_job
+
+    defaults = Usual()
+    keep = {"last": defaults.last, "every_steps": defaults.every_steps} | job_policy
     return RetentionPolicy(keep["last"], every or keep["every_steps"])
 
 
 def _delete(
-    directory: StoragePath, decided: list[RetentionDecision], old: list[Leftover]
+    directory: StoragePath, decisions: list[RetentionDecision], old_leftovers: list[Leftover]
 ) -> tuple[set[StoragePath], list[str]]:
     """Return the deleted paths and the error messages. A failure does not stop the other deletions."""
-    gone: set[StoragePath] = set()
-    failed: list[str] = []
-    doomed: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
-        (f.found.path, _bytes(f), partial(pruning.delete, directory, [f])) for f in reversed(decided) if not f.keep
+    deleted_paths: set[StoragePath] = set()
+    errors: list[str] = []
+    deletions: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
+        (decision.found.path, _bytes(decision), partial(pruning.delete, directory, [decision]))
+        for decision in reversed(decisions)
+        if not decision.keep
     ]
-    doomed += [(one.path, one.bytes, partial(pruning.clear, directory, one)) for one in old]
-    with progress_bar("deleting", sum(size for _, size, _ in doomed)) as advance:
-        for path, size, delete in doomed:
+    deletions += [
+        (leftover.path, leftover.bytes, partial(pruning.clear, directory, leftover)) for leftover in old_leftovers
+    ]
+
+    with progress_bar("deleting", sum(size for _, size, _ in deletions)) as advance:
+        for path, size, delete in deletions:
             try:
                 if delete():
-                    gone.add(path)
+                    deleted_paths.add(path)
                     advance(size)
             except OSError as error:
-                failed.append(f"{path} could not be deleted: {error.strerror or error}")
-    return gone, failed
+                errors.append(f"{path} could not be deleted: {error.strerror or error}")
+    return deleted_paths, errors
 
 
-def _bytes(fate: RetentionDecision) -> int:
-    return fate.found.manifest.bytes if fate.found.manifest else 0
+def _bytes(decision: RetentionDecision) -> int:
+    return decision.found.manifest.bytes if decision.found.manifest else 0
 
 
-def _checkpoint_row(fate: RetentionDecision, gone: set[StoragePath]) -> dict[str, Any]:
-    reason = fate.reason
-    if not fate.keep and fate.found.path not in gone:
+def _checkpoint_row(decision: RetentionDecision, deleted_paths: set[StoragePath]) -> dict[str, Any]:
+    reason = decision.reason
+    if not decision.keep and decision.found.path not in deleted_paths:
         reason = "being read"
     return {
-        "step": fate.found.step,
-        "path": str(fate.found.path),
-        "deleted": fate.found.path in gone,
-        "bytes": _bytes(fate),
+        "step": decision.found.step,
+        "path": str(decision.found.path),
+        "deleted": decision.found.path in deleted_paths,
+        "bytes": _bytes(decision),
         "reason": reason,
     }
 
 
-def _leftover_row(one: Leftover, gone: set[StoragePath], young: str) -> dict[str, Any]:
+def _leftover_row(leftover: Leftover, deleted_paths: set[StoragePath], age_note: str) -> dict[str, Any]:
     return {
-        **asdict(one),
+        **asdict(leftover),
         "step": None,
-        "path": str(one.path),
-        "deleted": one.path in gone,
-        "reason": f"{one.what}; last written {console.format_duration(one.age_s)} ago{young}",
+        "path": str(leftover.path),
+        "deleted": leftover.path in deleted_paths,
+        "reason": f"{leftover.what}; last written {console.format_duration(leftover.age_s)} ago{age_note}",
     }
 
 

@@ -26,10 +26,11 @@ def resolve_directory(where: str | None) -> StoragePath:
     """Resolve a path, URL or job to a checkpoint directory. Raises NotFoundError or UsageError."""
     if where is not None and is_url(where):
         try:
-            place = parse_location(where)
+            location = parse_location(where)
         except ValueError as error:
             raise UsageError(str(error)) from error
-        return place.parent if get_storage(place).exists(place / manifest.MANIFEST) else place
+        return location.parent if get_storage(location).exists(location / manifest.MANIFEST) else location
+
     if where is not None and (Path(where).is_dir() or "/" in where):
         path = Path(where)
         if not path.is_dir():
@@ -43,12 +44,12 @@ def resolve_directory(where: str | None) -> StoragePath:
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:
     spec = read_spec(RunFolder(root))
-    place = parse_location(spec["checkpoint"]["dir"], root)
-    if not isinstance(place, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)
+    location = parse_location(spec["checkpoint"]["dir"], root)
+    if not isinstance(location, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)
         for name, value in spec["env"].items():
             if not env.get(name):
                 env.put(name, value)
-    return place
+    return location
 
 
 def read_retention(where: str | None) -> dict[str, Any] | None:
@@ -67,24 +68,26 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
 
 def select_checkpoint(directory: StoragePath, where: str | None, step: int | None) -> CheckpointInfo:
     """Select the checkpoint of `step`, or the one that `where` points to, or the newest complete one."""
-    found = manifest.scan(directory)
+    checkpoints = manifest.scan(directory)
     if step is None and where is not None:
-        named = [f for f in found if f.path.name == where.rstrip("/").rpartition("/")[2]]
+        named = [
+            checkpoint for checkpoint in checkpoints if checkpoint.path.name == where.rstrip("/").rpartition("/")[2]
+        ]
         step = named[0].step if named else None
     if step is None:
-        good = [f for f in found if f.state == "complete"]
+        good = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
         if not good:
             raise NotFoundError(f"no complete checkpoint in {directory}", "see `zrun ckpt ls` for the reasons")
         return good[0]
-    return find_step(directory, found, step)
+    return find_step(directory, checkpoints, step)
 
 
-def find_step(directory: StoragePath, found: list[CheckpointInfo], step: int) -> CheckpointInfo:
+def find_step(directory: StoragePath, checkpoints: list[CheckpointInfo], step: int) -> CheckpointInfo:
     """Return the checkpoint of `step`, or raise NotFoundError."""
-    one = next((f for f in found if f.step == step), None)
-    if one is None:
+    match = next((checkpoint for checkpoint in checkpoints if checkpoint.step == step), None)
+    if match is None:
         raise NotFoundError(f"no checkpoint of step {step} in {directory}", "list checkpoints with `zrun ckpt ls`")
-    return one
+    return match
 
 
 @contextmanager

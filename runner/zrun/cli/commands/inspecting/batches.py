@@ -32,23 +32,24 @@ def batches(
     target: Target, step: int | None, batch: str | None, replay: str | None, debug: bool | None, as_json: bool
 ) -> int:
     """Show the samples in a batch of JOB, or replay the batch."""
-    if sum(asked is not None for asked in (step, batch, replay)) > 1:
+    if sum(option is not None for option in (step, batch, replay)) > 1:
         raise UsageError("--step, --id and --replay are mutually exclusive")
     if replay is not None:
         return _replay(target, replay, sys.stdin.isatty() if debug is None else debug)
-    found = _look_up_batch(target, step, batch)
+
+    contents = _look_up_batch(target, step, batch)
     if as_json:
-        console.put_json({"job": target.job, **found})
+        console.put_json({"job": target.job, **contents})
     else:
-        console.put("\n".join(_format_batch(decode(BatchContents, found))))
+        console.put("\n".join(_format_batch(decode(BatchContents, contents))))
     return Exit.DONE
 
 
 def _look_up_batch(target: Target, step: int | None, batch: str | None) -> dict[str, Any]:
     if target.folder is None:
         with target.client() as client:
-            found: dict[str, Any] = client.read(target.job, "batches", step=step, batch=batch)
-        return found
+            contents: dict[str, Any] = client.read(target.job, "batches", step=step, batch=batch)
+        return contents
     return look_up(*_locate(target), step=step, batch=batch, latest=target.read_verdict()["step"] or 1)
 
 
@@ -59,21 +60,24 @@ def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
     return folder, checkpoints, target.read_verdict()["quarantined"]
 
 
-def _format_recorded(found: BatchContents) -> list[str]:
-    used = "skipped" if found["skipped"] else f"step {found['step']}" if found["step"] else "used in no step"
-    lines = [f"{used}, attempt {found['attempt']}"]
-    if found["samples"]:
-        lines[0] += f", {len(found['samples'])} samples, as {found['samples_are']}"
-    lines += _format_shares(found["ranks"])
-    for other in found["earlier"]:
-        difference = "other samples" if found["samples"] else "another position or content"
-        lines += [f"{used}, attempt {other['attempt']}, had {difference}", *_format_shares(other["ranks"])]
-    if len(uses := found["uses"]) > 1:
+def _format_recorded(contents: BatchContents) -> list[str]:
+    """Format a batch whose samples the ranks have recorded, with what earlier attempts had in its place."""
+    usage = "skipped" if contents["skipped"] else f"step {contents['step']}" if contents["step"] else "used in no step"
+    lines = [f"{usage}, attempt {contents['attempt']}"]
+    if contents["samples"]:
+        lines[0] += f", {len(contents['samples'])} samples, as {contents['samples_are']}"
+    lines += _format_shares(contents["ranks"])
+
+    for other in contents["earlier"]:
+        difference = "other samples" if contents["samples"] else "another position or content"
+        lines += [f"{usage}, attempt {other['attempt']}, had {difference}", *_format_shares(other["ranks"])]
+    if len(uses := contents["uses"]) > 1:
         lines.append("used in " + ", ".join(f"step {use['step']} of attempt {use['attempt']}" for use in uses))
     return lines
 
 
 def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
+    """Format each rank's part of a batch."""
     lines = []
     for share in shares:
         contents = list(map(json.dumps, share["samples"]))
@@ -83,15 +87,16 @@ def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
     return lines
 
 
-def _format_batch(found: BatchContents) -> list[str]:
-    if found["ranks"]:
-        return _format_recorded(found)
-    done = "skipped" if found["skipped"] else f"step {found['step']}"
-    data = found["data"]
-    head = f"{found['batch']}: {done}, epoch {found['epoch']}, {len(found['samples'])} samples"
+def _format_batch(contents: BatchContents) -> list[str]:
+    if contents["ranks"]:
+        return _format_recorded(contents)
+
+    usage = "skipped" if contents["skipped"] else f"step {contents['step']}"
+    data = contents["data"]
+    head = f"{contents['batch']}: {usage}, epoch {contents['epoch']}, {len(contents['samples'])} samples"
     lines = [
-        head if found["known_end"] else f"{head} (fewer if its epoch ended in it)",
-        f"  {found['samples_are']}: {', '.join(map(str, found['samples']))}",
+        head if contents["known_end"] else f"{head} (fewer if its epoch ended in it)",
+        f"  {contents['samples_are']}: {', '.join(map(str, contents['samples']))}",
         f"  data {data['fingerprint']}, seed {data['seed']}, global batch {data['global_batch']}",
     ]
     return lines + [f"  skipped from now on: {', '.join(data['skip'])}"] * bool(data["skip"])
@@ -102,6 +107,7 @@ def _replay(target: Target, batch: str, debug: bool) -> int:
 
     if names_content(batch):
         raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")
+
     folder, checkpoints, skip = _locate(target)
     facts = read_facts(folder, checkpoints)
     if facts.kind != "sampler":  # reject an invalid id before starting the script

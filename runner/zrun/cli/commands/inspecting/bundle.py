@@ -24,6 +24,7 @@ def bundle(job: str | None, output: Path | None, lines: int, as_json: bool) -> i
     target = find(job)
     files = collect(target, target.local_folder(), lines)
     path = output or Path(f"{target.job}-bundle.tar.gz")
+
     try:
         with tarfile.open(path, "x:gz") as archive:
             for name, text in files.items():
@@ -33,6 +34,7 @@ def bundle(job: str | None, output: Path | None, lines: int, as_json: bool) -> i
                 archive.addfile(entry, io.BytesIO(data))
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror}", "choose another file with --output") from error
+
     console.put_json({"path": str(path), "files": [*files]}) if as_json else console.put(str(path))
     console.say(
         f"zrun: {len(files)} files. They show paths, host names and your script's output; look before you share"

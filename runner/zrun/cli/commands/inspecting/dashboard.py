@@ -44,6 +44,7 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
         except (UnreachableError, NotAllowedError):
             if target.coordinator or (target.folder and is_supervised(target.folder)):
                 raise
+
     from zrun.cli.dashboard.server import serve
 
     serve(target, port or 0, announce)
@@ -51,6 +52,7 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 
 
 def _select(job: str | None, coordinator: str | None) -> Target:
+    """Find the run that JOB means, which may be the path of a run directory."""
     if job is None or ("/" not in job and job != "."):
         return find_run(job, coordinator)
     folder = RunFolder(Path(job).resolve())

@@ -16,30 +16,37 @@ from zrun.decisions.views.schema import CheckpointStatus
 @job_command
 def describe(target: Target, as_json: bool) -> int:
     """Show the status, incidents, checkpoints and configuration of JOB."""
-    written = without_deleted(target.status_json(), target.folder)
-    found = decode_status(written)
+    status_json = without_deleted(target.status_json(), target.folder)
+    status = decode_status(status_json)
     spec = read_json(target.folder.spec_json) if target.folder else {}
     folder = str(target.folder.root) if target.folder else None
-    reality = _compare_with_plan(target, found["measured"])
+    comparison = _compare_with_plan(target, status["measured"])
     attributes = (read_json(target.folder.attributes) if target.folder else None) or None
+
     if as_json:
-        details: dict[str, Any] = {"dir": folder, "plan": reality, "attributes": attributes}
-        console.put_json({**written, "spec": spec, "not_in_force": [], **details})
+        details: dict[str, Any] = {"dir": folder, "plan": comparison, "attributes": attributes}
+        console.put_json({**status_json, "spec": spec, "not_in_force": [], **details})
         return 0
-    console.put("\n".join(describe_status(found)))
+
+    console.put("\n".join(describe_status(status)))
     console.put(f"\nfolder: {folder}")
-    if found["incidents"]:
-        console.put("\nincidents\n" + "\n".join(f"  {summary(i)}" for i in found["incidents"]))
-    if found["checkpoints"]:
-        console.put("\ncheckpoints\n" + "\n".join(f"  {_checkpoint(c)}" for c in found["checkpoints"]))
+    if status["incidents"]:
+        console.put("\nincidents\n" + "\n".join(f"  {summary(incident)}" for incident in status["incidents"]))
+    if status["checkpoints"]:
+        console.put(
+            "\ncheckpoints\n" + "\n".join(f"  {_checkpoint(checkpoint)}" for checkpoint in status["checkpoints"])
+        )
     for section in _describe_attributes(attributes) if attributes else ():
         console.put(section)
-    if reality:
+
+    if comparison:
         from zrun.plan.launch_check import format_comparison
 
-        rows = format_comparison(reality)
-        console.put(f"\nplanned and measured after {reality['steps']} steps\n" + "\n".join(f"  {row}" for row in rows))
-    if limits := found["limits"]:
+        rows = format_comparison(comparison)
+        console.put(
+            f"\nplanned and measured after {comparison['steps']} steps\n" + "\n".join(f"  {row}" for row in rows)
+        )
+    if limits := status["limits"]:
         console.put("\nwatchdog timeouts\n" + "\n".join(f"  {key}: {value}" for key, value in limits.items()))
     if target.folder is not None and target.folder.job_yaml.is_file():
         text = target.folder.job_yaml.read_text(errors="replace").rstrip()
@@ -67,6 +74,7 @@ def _describe_attributes(record: dict[str, Any]) -> list[str]:
         groups: dict[tuple[str, str], list[str]] = {}
         for path, reason in reasons.items():
             groups.setdefault((re.sub(r"(?<=[.\[])\d+(?=[.\]])", "*", path), reason), []).append(path)
+
         lines = []
         for (pattern, reason), paths in groups.items():
             name = paths[0] if len(paths) == 1 else f"{pattern} ({len(paths)})"
@@ -76,5 +84,7 @@ def _describe_attributes(record: dict[str, Any]) -> list[str]:
     return sections
 
 
-def _checkpoint(one: CheckpointStatus) -> str:
-    return f"step {one['step']}  {one['tier']}  {one['state']}  {console.size(one['bytes'])}"
+def _checkpoint(checkpoint: CheckpointStatus) -> str:
+    return (
+        f"step {checkpoint['step']}  {checkpoint['tier']}  {checkpoint['state']}  {console.size(checkpoint['bytes'])}"
+    )

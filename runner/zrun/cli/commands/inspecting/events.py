@@ -26,21 +26,24 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
     put = console.put_json_line if as_json else console.put_line
 
     def show(records: Iterable[dict[str, Any]], last: int = 0) -> None:
+        """Print the `last` records that have a line, or all of them if `last` is 0."""
         for line in list(filter(None, map(convert, records)))[-last:]:
             put(line)
 
     if target.folder is None:
-        most = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) else MAX_REMOTE_LINES
+        limit = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) else MAX_REMOTE_LINES
         with target.client() as client:
-            show(client.read(target.job, "events", tail=most)["events"], tail)
+            show(client.read(target.job, "events", tail=limit)["events"], tail)
         return 0
-    growing = FileFollower(target.folder.events)
-    show(growing.read(1 << 30), tail)
+
+    follower = FileFollower(target.folder.events)
+    show(follower.read(1 << 30), tail)
     while follow:
-        over = is_over(target)
-        came = growing.read()
-        show(came)
-        if over and not came:
+        # Ask before reading, so that the job's last records are not missed.
+        has_ended = is_over(target)
+        new_records = follower.read()
+        show(new_records)
+        if has_ended and not new_records:
             break
         time.sleep(0.2)
     return 0
@@ -58,10 +61,10 @@ def _story_formatter() -> Callable[[dict[str, Any]], str]:
 
 def format_record(record: dict[str, Any]) -> str:
     """`12:00:01.123  #41 because #40  RankEnded  node=a attempt=1`."""
-    at = str(record.get("ts") or record.get("at") or "")
+    timestamp = str(record.get("ts") or record.get("at") or "")
     number = record.get("n")
     because = record.get("because")
-    which = f"#{number}" if number is not None else ""
+    label = f"#{number}" if number is not None else ""
     cause = f"because #{because}" if because and isinstance(because, int) else ""
-    parts = (at, f"{which} {cause}".strip(), record_name(record), console.clean(format_fields(record)))
+    parts = (timestamp, f"{label} {cause}".strip(), record_name(record), console.clean(format_fields(record)))
     return "  ".join(part for part in parts if part)

@@ -24,48 +24,52 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     target = find(job, coordinator) if as_json else find_training(job, coordinator)
     if "incidents" not in (status := target.status_json()):  # this node has only its own part of the run directory
         raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")
-    written = status["incidents"] or []
-    found = decode_status(status)["incidents"]
+
+    records = status["incidents"] or []
+    summaries = decode_status(status)["incidents"]
     if number is None:
         if as_json:
-            console.put_json(written)
-        elif not found:
+            console.put_json(records)
+        elif not summaries:
             console.say(f"zrun: {target.job} has no incidents")
         else:
-            console.put("\n".join(summary(one) for one in found))
+            console.put("\n".join(summary(incident) for incident in summaries))
         return 0
-    one = next((one for one in written if decode(IncidentSummary, one)["id"] == number), None)
-    if one is None:
-        raise NotFoundError(f"{target.job} has no incident {number}", f"number of incidents: {len(found)}")
+
+    record = next((record for record in records if decode(IncidentSummary, record)["id"] == number), None)
+    if record is None:
+        raise NotFoundError(f"{target.job} has no incident {number}", f"number of incidents: {len(summaries)}")
     folder = target.folder.incident(number) if target.folder else None
-    with_evidence = {**one, **(read_json(folder / "incident.json") if folder else {})}
+    with_evidence = {**record, **(read_json(folder / "incident.json") if folder else {})}
     if as_json:
         console.put_json(with_evidence)
         return 0
+
     detail = decode(IncidentSummary, with_evidence)
     console.put(f"incident {number} in attempt {detail['attempt'] or '?'}: {_cost(detail)}")
     for text in format_cause(detail):
         console.put(console.clean(text))
-    decided = without_cause(detail["decision"], detail["headline"])
-    then = without_cause(detail["resolution"] or "", detail["headline"])
-    then = then.removesuffix(decided).rstrip(": ")
-    for label, text in (("decided", decided), ("then", then), ("cost", itemize_cost(detail["cost"]))):
+    decision = without_cause(detail["decision"], detail["headline"])
+    resolution = without_cause(detail["resolution"] or "", detail["headline"])
+    resolution = resolution.removesuffix(decision).rstrip(": ")
+    for label, text in (("decided", decision), ("then", resolution), ("cost", itemize_cost(detail["cost"]))):
         if text:
             console.put(console.clean(f"  {label:<10}{text}"))
+
     if folder is not None and folder.is_dir():
         if (roll_call := folder / "roll-call.txt").is_file():
             console.put("\n" + console.clean(roll_call.read_text(errors="replace")).rstrip())
-        names = sorted(str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file())
+        names = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
         console.put(f"\nevidence in {folder}: {', '.join(names) or 'none'}")
     return 0
 
 
-def summary(one: IncidentSummary) -> str:
-    parts = itemize_cost(one["cost"])
-    return f"{one['id']}  {headline(one)}  ({_cost(one)})" + (f"\n   {parts}" if parts else "")
+def summary(incident: IncidentSummary) -> str:
+    parts = itemize_cost(incident["cost"])
+    return f"{incident['id']}  {headline(incident)}  ({_cost(incident)})" + (f"\n   {parts}" if parts else "")
 
 
-def _cost(one: IncidentSummary) -> str:
+def _cost(incident: IncidentSummary) -> str:
     """Format as `detected in 0.0s, recovered in 0.4s, 3 steps lost`. A pause shows how it ended."""
-    outcome = without_cause(one["resolution"] or "open", one["headline"])
-    return console.one_line(outcome if one["suspicion"] else ", ".join(summarize_cost(one)) or outcome)
+    outcome = without_cause(incident["resolution"] or "open", incident["headline"])
+    return console.one_line(outcome if incident["suspicion"] else ", ".join(summarize_cost(incident)) or outcome)

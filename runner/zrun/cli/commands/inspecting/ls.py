@@ -31,6 +31,7 @@ from zrun.decisions.views.schema import JobSummary
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
 _BEFORE_OPTION: Final = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)")  # and outside quotes
+"""Matches the space before an option or a `key=value` word of a command."""
 _FOLDER_OF_PROGRAM: Final = re.compile(r"^/\S*/")
 
 
@@ -67,14 +68,18 @@ def ls(
     address = coordinator or env.get(env.COORDINATOR)
     if nodes or clear:
         return _show_nodes(address, clear, as_json)
-    asked = dict(parse_label(text) for text in labels)
-    wanted = _parse_states(state) if state else set()
+
+    wanted_labels = dict(parse_label(text) for text in labels)
+    wanted_states = _parse_states(state) if state else set()
     oldest = time.time() - parse_duration(since) if since else 0.0
-    found = _list_remote(address, oldest) if address else _list_local(oldest)
-    labelled = (row if as_json else _as_shown(row) for row in found if asked.items() <= row["labels"].items())
-    chosen = (row for row in labelled if not wanted or wanted & {row["state"], row["condition"]})
+    all_rows = _list_remote(address, oldest) if address else _list_local(oldest)
+    labelled = (
+        row if as_json else _as_shown(row) for row in all_rows if wanted_labels.items() <= row["labels"].items()
+    )
+    chosen = (row for row in labelled if not wanted_states or wanted_states & {row["state"], row["condition"]})
     rows = list(islice(chosen, None if everything else 30))
     add_disk_use(rows, "dir")
+
     if as_json:
         console.put_json(rows)
     elif not rows:
@@ -103,10 +108,10 @@ def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
     for entry in registry.known():
         if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):  # which is listed in its place
             try:
-                found = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
+                status = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:
-                found = decode_status({"state": UNKNOWN, "reason": str(error)})
-            yield _row(entry.job, entry.name, found, str(entry.dir), entry.started)
+                status = decode_status({"state": UNKNOWN, "reason": str(error)})
+            yield _row(entry.job, entry.name, status, str(entry.dir), entry.started)
 
 
 def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
@@ -115,31 +120,32 @@ def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
     for job in jobs:
         started = datetime.fromisoformat(job["submitted"]).timestamp() if job["submitted"] else None
         if (started or 0.0) >= oldest:
-            found = decode_status({**job, "live": job["state"] not in FINAL})  # its coordinator just responded
-            row = _row(job["job"], job["name"], found, job["run_dir"], started)
+            status = decode_status({**job, "live": job["state"] not in FINAL})  # its coordinator just responded
+            row = _row(job["job"], job["name"], status, job["run_dir"], started)
             yield row | {"command": job["command"] or row["command"], "labels": job["labels"] or row["labels"]}
 
 
-def _row(job: str, name: str, found: StatusView, folder: str, started: float | None) -> dict[str, Any]:
+def _row(job: str, name: str, status: StatusView, folder: str, started: float | None) -> dict[str, Any]:
+    """Return one job as `--json` shows it."""
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
-    last = last_attempt(found)
+    last = last_attempt(status)
     spec = read_spec(RunFolder(Path(folder)) if folder else None)
     return {
         "job": job,
         "name": name,
-        "state": found["state"],
-        "condition": found["condition"],
-        "reason": found["reason"],
-        "step": found["step"] or last["last_step"],
-        "attempt": found["attempt"] or last["attempt"] or None,
-        "live": found["live"],
+        "state": status["state"],
+        "condition": status["condition"],
+        "reason": status["reason"],
+        "step": status["step"] or last["last_step"],
+        "attempt": status["attempt"] or last["attempt"] or None,
+        "live": status["live"],
         "started": stamp,
         "dir": folder,
         "labels": spec["labels"],
-        "submitted": first_start(found) or stamp,
+        "submitted": first_start(status) or stamp,
         "command": format_command(spec["run"]),
-        "loss": found["loss"],
-        "no_progress_s": found["no_progress_s"],
+        "loss": status["loss"],
+        "no_progress_s": status["no_progress_s"],
     }
 
 
@@ -156,11 +162,12 @@ def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
     """
     parts = [_BEFORE_OPTION.split(row["command"]) for row in rows]
     shared: dict[str, set[str]] = {}
-    for row, own in zip(rows, parts, strict=True):
-        shared.setdefault(row["name"], set(own)).intersection_update(own)
-    for row, own in zip(rows, parts, strict=True):
-        differing = [part for part in own if part not in shared[row["name"]]]
-        if 0 < len(differing) < len(own):
+    for row, own_parts in zip(rows, parts, strict=True):
+        shared.setdefault(row["name"], set(own_parts)).intersection_update(own_parts)
+
+    for row, own_parts in zip(rows, parts, strict=True):
+        differing = [part for part in own_parts if part not in shared[row["name"]]]
+        if 0 < len(differing) < len(own_parts):
             yield " ".join(["…", *differing])
         else:
             yield row["command"] if differing else _FOLDER_OF_PROGRAM.sub("…/", row["command"])
@@ -189,14 +196,15 @@ def _show_nodes(address: str, clear: str | None, as_json: bool) -> int:
     with connect(address) as client:
         if clear:
             client.call("POST", f"/api/nodes/{quote(clear, safe='')}/clear")
-        found: list[dict[str, Any]] = client.call("GET", "/api/nodes")["nodes"]
+        nodes: list[dict[str, Any]] = client.call("GET", "/api/nodes")["nodes"]
+
     if as_json:
-        console.put_json(found)
-    elif not found:
+        console.put_json(nodes)
+    elif not nodes:
         console.say("zrun: no nodes; add one with `zrun token --join`")
     else:
         console.put(
-            console.table(["node", "state", "gpus", "memory", "jobs", "reason"], [_node_cells(node) for node in found])
+            console.table(["node", "state", "gpus", "memory", "jobs", "reason"], [_node_cells(node) for node in nodes])
         )
     return 0
 

@@ -79,15 +79,20 @@ def _write_json_lines(records: Iterator[Record]) -> None:
 
 
 def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
-    """The first pass finds the columns. A running job may add a metric before the second, which ends the export."""
+    """Write one column for each metric, in two passes over the records.
+
+    The first pass finds the columns. A running job may add a metric before the second, which ends the export.
+    """
     names = dict.fromkeys(name for record in select() for name in record.values)
     taken = {*_FIXED, *names}
     head = []
     for name in names:
         title = name
+        # A metric may have the name of a fixed column, such as `step`.
         while name in _FIXED and title in taken:
             title += "_"
         head.append(_text_cell(title))
+
     writer = csv.writer(sys.stdout, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
     writer.writerow([*_FIXED, *head])
     for record in select():
@@ -105,6 +110,6 @@ def _cell(value: Value) -> Value:
 
 
 def _text_cell(text: str) -> str:
-    """A spreadsheet reads text that begins with anything but a letter as a formula, a number or a date."""
+    """Put an apostrophe before text that a spreadsheet might read as a formula, a number or a date."""
     shown = console.clean(text) if sys.stdout.isatty() else text
     return shown if not shown or shown[0].isalpha() else f"'{shown}"

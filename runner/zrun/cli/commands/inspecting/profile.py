@@ -38,15 +38,16 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
     if (state := target.read_verdict()["state"]) in FINAL:
         raise UnreachableError(f"{target.job} has finished ({state})", "only a running job can be profiled")
     with target.live_client() as client:
-        asked = client.send_command(target.job, "profile", {"rank": rank, "steps": steps})
-        result = _wait(client, target, msgspec.convert(asked, Profile))
-    if result.state != "done":
-        verb = "refused to record" if result.state == "refused" else "could not record"
-        raise ZrunError(f"rank {rank} {verb} a profile: {console.clean(result.why)}", "see `zrun status`")
+        request = client.send_command(target.job, "profile", {"rank": rank, "steps": steps})
+        recording = _wait(client, target, msgspec.convert(request, Profile))
+
+    if recording.state != "done":
+        verb = "refused to record" if recording.state == "refused" else "could not record"
+        raise ZrunError(f"rank {rank} {verb} a profile: {console.clean(recording.why)}", "see `zrun status`")
     if as_json:
-        console.put_json(msgspec.to_builtins(result))
+        console.put_json(msgspec.to_builtins(recording))
     else:
-        for line in describe_profile(result):
+        for line in describe_profile(recording):
             console.put(console.clean(line))
     return 0
 
@@ -57,12 +58,13 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
     announced = ""
     while profile.state in PENDING:
         time.sleep(_POLL_S)
-        before = profile.state
+        previous_state = profile.state
         try:
             profile = msgspec.convert(client.read(target.job, "profile", name=profile.name), Profile)
         except UnreachableError as error:
             raise UnreachableError(f"{target.job} ended before the profile did", "see `zrun status`") from error
-        since = since if profile.state == before else time.monotonic()
+
+        since = since if profile.state == previous_state else time.monotonic()
         waited_s = time.monotonic() - since
         if waited_s > (_FIRST_REPLY_S if profile.state == "asked" else _NEXT_REPLY_S):
             hint = "it may have restarted, or be of an older release of zrun"
@@ -91,5 +93,5 @@ def _table(title: str, operators: Sequence[Operator], seconds: float) -> Iterato
     if operators:
         yield ""
         yield f"{'own time':>11} {'share':>6} {'calls':>7}  {title}"
-    for one in operators:
-        yield f"{1000 * one.seconds:8.1f} ms {one.seconds / (seconds or 1):6.1%} {one.calls:7}  {one.name[:90]}"
+    for entry in operators:
+        yield f"{1000 * entry.seconds:8.1f} ms {entry.seconds / (seconds or 1):6.1%} {entry.calls:7}  {entry.name[:90]}"

@@ -24,15 +24,17 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     """Show the current stack traces of JOB's ranks, grouping identical stacks. The main thread comes last."""
     chosen = set(parse_numbers(rank, "rank")) if rank else None
     _refuse_if_over(target)
+
     with target.live_client() as client:
         status = target.status()
         failing = status["state"] == JobState.STOPPING and last_incident(status)["open"]
         ending = failing or status["state"] == JobState.RECOVERING
-        found = _incident_stacks(client, target.job, status) if ending else []
+        all_groups = _incident_stacks(client, target.job, status) if ending else []
         expected = sum(len(node["ranks"]) for node in status["nodes"])
-        found = found or _collect_stacks(client, target.job, expected)
-        found = found or _incident_stacks(client, target.job, target.status(), since=status)
-    groups = filter_ranks(found, chosen)
+        all_groups = all_groups or _collect_stacks(client, target.job, expected)
+        all_groups = all_groups or _incident_stacks(client, target.job, target.status(), since=status)
+
+    groups = filter_ranks(all_groups, chosen)
     if as_json:
         console.put_json(groups)
     elif not groups:
@@ -63,6 +65,7 @@ def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStat
     incident = last_incident(status)
     if not status["incidents"] or incident["attempt"] < attempt:
         return []
+
     groups = decode(IncidentReport, client.read(job, f"incidents/{incident['id']}"))["stack_groups"]
     if groups:
         console.say(f"zrun: showing the stacks taken for incident {incident['id']}, in attempt {incident['attempt']}")
@@ -71,25 +74,27 @@ def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStat
 
 def _collect_stacks(client: Client, job: str, expected: int) -> list[StackGroup]:
     """Request a stack dump and wait for all ranks or a timeout. Returns [{ranks, stack}]."""
-    taken = str(client.send_command(job, "stacks")["taken"])
+    requested_at = str(client.send_command(job, "stacks")["taken"])
     deadline = time.monotonic() + _TIMEOUT_S
-    found: list[StackGroup] = []
+    groups: list[StackGroup] = []
     while time.monotonic() < deadline:
         try:
             answer = decode(StackCapture, client.read(job, "stacks"))
         except NotFoundError:
             answer = None  # none has been written yet
-        if answer is not None and (answer["taken"] or "") >= taken:
-            found = answer["groups"]
+        if answer is not None and (answer["taken"] or "") >= requested_at:
+            groups = answer["groups"]
             if len(answer["ranks"]) >= expected:
                 break
         time.sleep(0.1)
-    return found
+    return groups
 
 
 def filter_ranks(groups: list[StackGroup], chosen: set[int] | None) -> list[StackGroup]:
     """Restrict the groups to the chosen ranks."""
     if chosen is None:
         return groups
-    kept: list[StackGroup] = [{**group, "ranks": [r for r in group["ranks"] if r in chosen]} for group in groups]
+    kept: list[StackGroup] = [
+        {**group, "ranks": [rank for rank in group["ranks"] if rank in chosen]} for group in groups
+    ]
     return [group for group in kept if group["ranks"]]

@@ -1,4 +1,7 @@
-"""`zrun status`: shows a job's status, from its coordinator or its run directory."""
+"""`zrun status`: shows a job's status, from its coordinator or its run directory.
+
+`describe_status` lists the sections in order. Each function that it calls returns the lines of one section, or none.
+"""
 
 import sys
 import time
@@ -41,138 +44,148 @@ _LONGEST = 280
 def status(target: Target, watch: bool, as_json: bool) -> int:
     """Show the state, ranks, attempts and incidents of JOB."""
     while True:
-        found = without_deleted(target.status_json(), target.folder)
+        status_json = without_deleted(target.status_json(), target.folder)
         if as_json:
-            console.put_json_line(found) if watch else console.put_json(found)
+            console.put_json_line(status_json) if watch else console.put_json(status_json)
         else:
-            (console.put_line if watch else console.put)("\n".join(describe_status(decode_status(found))))
+            (console.put_line if watch else console.put)("\n".join(describe_status(decode_status(status_json))))
         if not watch:
             return 0
         time.sleep(2.0)
 
 
-def describe_status(found: StatusView) -> list[str]:
+def describe_status(view: StatusView) -> list[str]:
     """Format a job's status as lines of text."""
-    found = as_shown(found)
+    view = as_shown(view)
     details = [
-        *_progress(found),
-        *_bad_losses(found),
-        *_format_counters(found),
-        *([format_time(found["time"])] if found["time"] else []),
-        *_findings(found),
-        *_usage(found["nodes"]),
-        *_shortened(_host_memory(found["nodes"])),
-        *_ranks(found),
-        *_shortened(_hardware(found["nodes"])),
-        *_skipped_batches(found),
-        *_shortened(_history(found)),
-        *_resume_point(found),
-        *_newest_checkpoint(found),
-        *(text for risk in found["resume_risks"] for text in risk_lines(risk)),
-        *_shortened([f"next: {found['hint']}"] if found["hint"] else []),
+        *_progress(view),
+        *_bad_losses(view),
+        *_format_counters(view),
+        *([format_time(view["time"])] if view["time"] else []),
+        *_findings(view),
+        *_usage(view["nodes"]),
+        *_shortened(_host_memory(view["nodes"])),
+        *_ranks(view),
+        *_shortened(_hardware(view["nodes"])),
+        *_skipped_batches(view),
+        *_shortened(_history(view)),
+        *_resume_point(view),
+        *_newest_checkpoint(view),
+        *(text for risk in view["resume_risks"] for text in risk_lines(risk)),
+        *_shortened([f"next: {view['hint']}"] if view["hint"] else []),
     ]
-    return [_title(found), *(f"  {text}" for text in details)]
+    return [_title(view), *(f"  {text}" for text in details)]
 
 
 def _shortened(texts: list[str]) -> list[str]:
     return [console.one_line(text, _LONGEST - 2) for text in texts]
 
 
-def _title(found: StatusView) -> str:
+def _title(view: StatusView) -> str:
     """Format the job, its state and the reason. A long reason omits the cause, which has a line of its own."""
-    state = found["state"]
-    reason = found["reason"]
-    most = _LONGEST - len(f"{found['job']}  {state}  ")
-    if len(reason) > most:
-        reason = without_cause(reason, last_incident(found)["headline"]) or reason
+    state = view["state"]
+    reason = view["reason"]
+    max_length = _LONGEST - len(f"{view['job']}  {state}  ")
+    if len(reason) > max_length:
+        reason = without_cause(reason, last_incident(view)["headline"]) or reason
     painted = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
-    return f"{found['job']}  {painted}  {console.one_line(reason, most)}".rstrip()
+    return f"{view['job']}  {painted}  {console.one_line(reason, max_length)}".rstrip()
 
 
-def _progress(found: StatusView) -> list[str]:
-    """A verdict has no current metrics, but it has the last loss."""
-    if found["state"] in FINAL and (loss := found["loss"]) is not None:
-        found = found.copy()
-        found["metrics"] = {loss["name"]: loss["value"], **found["metrics"]}
-    return [format_progress(found)] if found["step"] else []
+def _progress(view: StatusView) -> list[str]:
+    """Format the progress line. A finished job has no current metrics, so its last loss takes their place."""
+    if view["state"] in FINAL and (loss := view["loss"]) is not None:
+        view = view.copy()
+        view["metrics"] = {loss["name"]: loss["value"], **view["metrics"]}
+    return [format_progress(view)] if view["step"] else []
 
 
-def _bad_losses(found: StatusView) -> list[str]:
-    losses = found["bad_losses"][-3:]
-    return [f"warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
+def _bad_losses(view: StatusView) -> list[str]:
+    losses = view["bad_losses"][-3:]
+    return [f"warning: {console.one_line(loss['text'])}{format_way_back(view, loss)}" for loss in losses]
 
 
-def _skipped_batches(found: StatusView) -> list[str]:
-    skipped = [describe_skipped(batch) for batch in found["quarantined"]]
-    if requested := found["skipped_on_request"]:
+def _skipped_batches(view: StatusView) -> list[str]:
+    skipped = [describe_skipped(batch) for batch in view["quarantined"]]
+    if requested := view["skipped_on_request"]:
         skipped.append(f"batches skipped with --skip-batches: {len(requested)}")
     return skipped[-5:]
 
 
-def _findings(found: StatusView) -> list[str]:
+def _findings(view: StatusView) -> list[str]:
     """Format the latest findings. A straggler that is still slow is shown with its current figures."""
-    still_slow = {one["who"]: f"slow: {one['text']}" for one in found["stragglers"]}
-    others = [one for one in found["findings"] if one["code"] != "straggler" or one["subject"] not in still_slow]
-    return [*_shortened(list(still_slow.values())), *(text for one in others[-5:] for text in finding_lines(one))]
-
-
-def _history(found: StatusView) -> list[str]:
-    """Format the latest attempts and incidents."""
-    notable = [one for one in found["incidents"] if one["open"] or is_notable(one, None)]
-    attempts = found["attempts"]
-    if found["state"] in {JobState.SETUP, JobState.STARTING}:
-        attempts = [{**one, "outcome": one["outcome"] or "starting"} for one in attempts]
+    still_slow = {straggler["who"]: f"slow: {straggler['text']}" for straggler in view["stragglers"]}
+    others = [
+        finding
+        for finding in view["findings"]
+        if finding["code"] != "straggler" or finding["subject"] not in still_slow
+    ]
     return [
-        *format_attempts(attempts, 5),
-        *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
+        *_shortened(list(still_slow.values())),
+        *(text for finding in others[-5:] for text in finding_lines(finding)),
     ]
 
 
-def _resume_point(found: StatusView) -> list[str]:
-    if (point := found["resume_point"]) is None:
+def _history(view: StatusView) -> list[str]:
+    """Format the latest attempts and incidents."""
+    notable = [incident for incident in view["incidents"] if incident["open"] or is_notable(incident, None)]
+    attempts = view["attempts"]
+    if view["state"] in {JobState.SETUP, JobState.STARTING}:
+        attempts = [{**attempt, "outcome": attempt["outcome"] or "starting"} for attempt in attempts]
+    return [
+        *format_attempts(attempts, 5),
+        *(f"incident {incident['id']}: {headline(incident)}" for incident in notable[-5:]),
+    ]
+
+
+def _resume_point(view: StatusView) -> list[str]:
+    if (point := view["resume_point"]) is None:
         return []
+
     subject = "a fault now would make the job"
-    if found["state"] in FINAL or found["condition"] == INTERRUPTED:
+    if view["state"] in FINAL or view["condition"] == INTERRUPTED:
         subject = "the job would"
-    elif "slurm_job" in found:
+    elif "slurm_job" in view:
         subject = "in its next allocation, the job would"
-    elif not found["live"]:  # verdict.json knows nothing of snapshots
+    elif not view["live"]:  # verdict.json knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
     texts = [describe_resume_point(point, subject), *describe_losses(point)]
     return [console.one_line(text, 2 * _LONGEST) for text in texts]
 
 
-def _newest_checkpoint(found: StatusView) -> list[str]:
-    """The line above it names the snapshot, if a restart would use one."""
-    on_disk = (one for one in found["checkpoints"] if one["tier"] != "memory")
-    newest = max(on_disk, key=lambda one: one["step"], default=None)
-    own = found["script_checkpoint"]
+def _newest_checkpoint(view: StatusView) -> list[str]:
+    """Name the newest checkpoint on disk. The resume point names the snapshot, if a restart would use one."""
+    on_disk = (checkpoint for checkpoint in view["checkpoints"] if checkpoint["tier"] != "memory")
+    newest = max(on_disk, key=lambda checkpoint: checkpoint["step"], default=None)
+    script_save = view["script_checkpoint"]
     text = ""
-    if own and (newest is None or own["step"] > newest["step"]):
-        text = f"step {own['step']} (the script's own {own['path']})"
-        if own["use"] == "ignored":
+    if script_save and (newest is None or script_save["step"] > newest["step"]):
+        text = f"step {script_save['step']} (the script's own {script_save['path']})"
+        if script_save["use"] == "ignored":
             text += ", but the last restart read no checkpoint"
     elif newest:
         text = f"step {newest['step']} (on disk)"
+
     # Until the ranks have resumed, nobody reports the step of the snapshots.
-    held = any(node["held_memory"]["snapshots"] for node in found["nodes"])
-    if held and found["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
+    held = any(node["held_memory"]["snapshots"] for node in view["nodes"])
+    if held and view["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
         if not text:
             return ["no checkpoint on disk; the ranks will look for a snapshot in memory"]
         text += "; a snapshot in memory may be newer"
     return [f"newest checkpoint: {text}"] if text else []
 
 
-def _format_counters(found: StatusView) -> list[str]:
-    restarts = found["restarts"]
-    resumes = sum(one["began_because"] == "asked for" for one in found["attempts"])
+def _format_counters(view: StatusView) -> list[str]:
+    restarts = view["restarts"]
+    resumes = sum(attempt["began_because"] == "asked for" for attempt in view["attempts"])
     counts = {"restart": restarts["used"] - resumes, "resume": resumes}
-    parts = [f"attempt {found['attempt']}"] if found["attempt"] else []
+    parts = [f"attempt {view['attempt']}"] if view["attempt"] else []
     parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]
-    if found["goodput"] is not None:
-        parts.append(f"{found['goodput']:.0%} of the time in training")
+    if view["goodput"] is not None:
+        parts.append(f"{view['goodput']:.0%} of the time in training")
     lines = [", ".join(parts)] if parts else []
-    spent = () if found["state"] in FINAL else restarts["spent"]
+
+    spent = () if view["state"] in FINAL else restarts["spent"]
     if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:
         lines.append(f"restarts left: {', '.join(left)} (progress renews them)")
     return lines
@@ -184,6 +197,7 @@ def _usage(nodes: list[NodeStatus]) -> list[str]:
     ranks = [rank for usage in of_nodes for rank in usage["ranks"]]
     if not ranks:
         return []
+
     parts = [f"{console.size(max(rank['host_bytes'] for rank in ranks))} of host memory"]
     if on_gpu := max(rank["gpu_bytes"] or 0 for rank in ranks):
         parts.append(f"{console.size(on_gpu)} of GPU memory between steps")
@@ -197,13 +211,16 @@ def _usage(nodes: list[NodeStatus]) -> list[str]:
 def _host_memory(nodes: list[NodeStatus]) -> list[str]:
     """Describe the node on which zrun holds the most memory, and what any node has given up."""
     held = {node["node"]: cast("dict[str, int]", node["held_memory"]) for node in nodes}
-    totals = {name: sum(one[use] for use in _MEMORY_USES) for name, one in held.items()}
+    totals = {name: sum(sizes[use] for use in _MEMORY_USES) for name, sizes in held.items()}
     lines = []
     if any(totals.values()):
         name = max(totals, key=totals.__getitem__)
-        parts = ", ".join(f"{text} {console.size(n)}" for use, text in _MEMORY_USES.items() if (n := held[name][use]))
+        parts = ", ".join(
+            f"{text} {console.size(size)}" for use, text in _MEMORY_USES.items() if (size := held[name][use])
+        )
         others = f", {console.size(sum(totals.values()))} on all nodes" if len(totals) > 1 else ""
         lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
+
     given_up = {node["node"]: node["held_memory"]["given_up"] for node in nodes}
     for use, text in _MEMORY_USES.items():
         if names := [name for name, reasons in given_up.items() if use in reasons]:
@@ -219,16 +236,19 @@ def _hardware(nodes: list[NodeStatus]) -> list[str]:
         fullest = max(gpus, key=lambda gpu: gpu["memory_used_bytes"])
         memory = f"{console.size(fullest['memory_used_bytes'])} of {console.size(fullest['memory_bytes'])}"
         lines.append(f"GPUs: {len(gpus)}{busy}, the fullest uses {memory}")
+
     unhealthy = [
-        f"node {one['node']} is unhealthy: {one['hardware_problem']}" for one in nodes if one["hardware_problem"]
+        f"node {node['node']} is unhealthy: {node['hardware_problem']}" for node in nodes if node["hardware_problem"]
     ]
-    excluded = [f"node {one['node']} is excluded: {one['excluded']}" for one in nodes if one["excluded"]]
+    excluded = [f"node {node['node']} is excluded: {node['excluded']}" for node in nodes if node["excluded"]]
     return [*lines, *unhealthy[:_MAX_RANKS], *excluded[:_MAX_RANKS]]
 
 
-def _ranks(found: StatusView) -> list[str]:
-    ends = {end["rank"]: end["kind"] for end in last_attempt(found)["ends"]}
-    since = "before the end" if found["state"] in FINAL else "ago"
+def _ranks(view: StatusView) -> list[str]:
+    """Format the table of ranks."""
+    ends = {end["rank"]: end["kind"] for end in last_attempt(view)["ends"]}
+    since = "before the end" if view["state"] in FINAL else "ago"
+
     rows = [
         [
             str(rank["rank"]),
@@ -238,16 +258,17 @@ def _ranks(found: StatusView) -> list[str]:
             rank["phase"],
             str(rank["step"] or "-"),
             rank["batch"] or "-",
-            *([format_waits(rank["time"])] if found["time"] else []),
+            *([format_waits(rank["time"])] if view["time"] else []),
             f"{format_duration(rank['age_s'])} {since}",
             describe_wait(rank),
         ]
-        for node in found["nodes"]
+        for node in view["nodes"]
         for rank in node["ranks"]
     ]
     if not rows:
         return []
-    waits = ["waited: data/ranks"] if found["time"] else []
+
+    waits = ["waited: data/ranks"] if view["time"] else []
     head = ["rank", "node", "state", "pid", "phase", "step", "batch", *waits, "last progress", "waits for"]
     lines = table(head, rows[:_MAX_RANKS]).splitlines()
     return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines

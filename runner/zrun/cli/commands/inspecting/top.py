@@ -24,12 +24,13 @@ def top(target: Target, as_json: bool) -> int:
 
     If stdout is not a terminal, prints one screen and exits.
     """
-    found = target.status_json()
-    if target.final() or "slurm_job" in found:
+    status_json = target.status_json()
+    # A job that has finished, or that waits for Slurm, has no coordinator to serve the live screen.
+    if target.final() or "slurm_job" in status_json:
         if as_json:
-            output_console.put_json(found)
+            output_console.put_json(status_json)
         else:
-            output_console.put("\n".join(describe_status(decode_status(found))))
+            output_console.put("\n".join(describe_status(decode_status(status_json))))
         return 0
     if as_json:
         output_console.put_json(_fetch_page(target))
@@ -59,10 +60,11 @@ def _follow(target: Target) -> int:
     if not sys.stdout.isatty():
         console.print(render_screen(view, console.width, 200))
         return 0
+
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while view["now"]["state"] not in FINAL:
-            silent = time.monotonic() - updated_at
-            live.update(render_screen(view, console.width, console.height, silent_s=silent), refresh=True)
+            silent_s = time.monotonic() - updated_at
+            live.update(render_screen(view, console.width, console.height, silent_s=silent_s), refresh=True)
             time.sleep(EVERY_S)
             try:
                 view = _fetch_view(target)
@@ -70,7 +72,7 @@ def _follow(target: Target) -> int:
             except UnreachableError:
                 if target.final():
                     break
-                if silent > PATIENCE_S:
+                if silent_s > PATIENCE_S:
                     raise
     output_console.put("\n".join(describe_status(target.status())))
     return 0

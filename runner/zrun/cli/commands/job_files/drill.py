@@ -87,35 +87,37 @@ def drill(
     """  # noqa: D301 - click needs a real backspace character
     asked_faults = kinds.parse_all(faults)
     if (command := ctx.meta.get(_COMMAND)) is not None:
-        asked = drilled_command.read(command, variables, env_files, overrides)
+        request = drilled_command.read(command, variables, env_files, overrides)
     else:
         spec = load_with_env_files(
             file, env_files, overrides=overrides, env=variables, args=arguments, on_this_machine=True
         )
-        asked = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides))
-    _check(asked.spec, asked_faults)
-    asked = replace(
-        asked,
+        request = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides))
+
+    _check(request.spec, asked_faults)
+    request = replace(
+        request,
         within_s=parse_duration(within) if within is not None else None,
         steps=steps or 0,
-        protects_files=_can_protect_files(asked),
+        protects_files=_can_protect_files(request),
         caches=_caches(),
     )
-    work = partial(_drill_and_report, asked, asked_faults, as_json=as_json)
+
+    work = partial(_drill_and_report, request, asked_faults, as_json=as_json)
     return protection.in_keeper(partial(report_errors, work))
 
 
-def _drill_and_report(asked: DrillRequest, faults: list[kinds.Fault], *, as_json: bool) -> int:
-    found = _run_drill(asked, faults)
+def _drill_and_report(request: DrillRequest, faults: list[kinds.Fault], *, as_json: bool) -> int:
+    outcome = _run_drill(request, faults)
     try:
-        atomic_files.write_json(found.folder / _REPORT, report.as_json(found))
+        atomic_files.write_json(outcome.folder / _REPORT, report.as_json(outcome))
     except OSError as error:  # still print the result, which took two full runs
-        console.say(f"zrun: {found.folder / _REPORT} cannot be written: {error.strerror or error}")
+        console.say(f"zrun: {outcome.folder / _REPORT} cannot be written: {error.strerror or error}")
     if as_json:
-        console.put_json(report.as_json(found))
+        console.put_json(report.as_json(outcome))
     else:
-        _show(found)
-    return Exit.DONE if found.passed else Exit.OWN_FAILURE
+        _show(outcome)
+    return Exit.DONE if outcome.passed else Exit.OWN_FAILURE
 
 
 def _check(spec: JobSpec, faults: list[kinds.Fault]) -> None:
@@ -129,12 +131,15 @@ def _check(spec: JobSpec, faults: list[kinds.Fault]) -> None:
         kinds.check_ranks(faults, spec.nproc_per_node)
 
 
-def _can_protect_files(asked: DrillRequest) -> bool:
-    """Raises UsageError for a command if they cannot. A job file is drilled all the same, with a warning."""
+def _can_protect_files(request: DrillRequest) -> bool:
+    """Whether the drill can put back the files that the script changes.
+
+    If it cannot, a command is refused with UsageError. A job file is drilled all the same, with a warning.
+    """
     if (obstacle := protection.find_obstacle()) is None:
         return True
     problem = f"the drill cannot put back the files that the script changes, because {obstacle}"
-    if asked.file is None:
+    if request.file is None:
         raise UsageError(problem, "in a copy of the project, write a job file with `zrun init`, and drill that")
     console.say(f"zrun: warning: {problem}. Each run finds the files of the one before it.", "yellow")
     return False
@@ -151,10 +156,10 @@ def _caches() -> tuple[Path, ...]:
     )
 
 
-def _run_drill(asked: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
+def _run_drill(request: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
     become_subreaper()  # so that no process of a run gets out of sight
     with _bar() as on_step:
-        return Procedure(asked, on_step, console.say).run(faults)
+        return Procedure(request, on_step, console.say).run(faults)
 
 
 @contextmanager
@@ -180,10 +185,10 @@ def _bar() -> Iterator[Callable[[str, int], None]]:
         yield on_step
 
 
-def _show(found: report.Report) -> None:
-    for line in report.heading(found):
+def _show(outcome: report.Report) -> None:
+    for line in report.heading(outcome):
         console.put(console.clean(line))
-    if found.outcomes:
-        console.put(console.clean(console.table(report.HEAD, report.rows(found))))
-    for line in report.format_summary(found):
+    if outcome.outcomes:
+        console.put(console.clean(console.table(report.HEAD, report.rows(outcome))))
+    for line in report.format_summary(outcome):
         console.put(console.clean(line))

@@ -1,4 +1,8 @@
-"""Reads the command line of `zrun drill` where it has a command or a script in the place of a job file."""
+"""Reads the command line of `zrun drill` where it has a command or a script in the place of a job file.
+
+Such a line mixes the options of the drill, of `zrun` and of torchrun. `split` separates them before click sees them,
+and `read` turns the command into a DrillRequest.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -34,6 +38,8 @@ _SET_BY_DRILL: Final = ("fresh", "name", "run-dir")
 
 @dataclass(frozen=True, slots=True)
 class Words:
+    """A command line, split by who reads each part."""
+
     own: list[str]
     """The drill's options."""
     options: list[tuple[str, str]]
@@ -54,7 +60,7 @@ def split(words: list[str]) -> Words | None:
 
 
 def _is_job_file(path: Path) -> bool:
-    """A job file may have any name."""
+    """Whether the path is a job file. That may have any name, so an unknown suffix is judged by the contents."""
     if path.suffix in (".yaml", ".yml", ".json", ".py", ".sh"):
         return path.suffix not in (".py", ".sh")
     head = Translation([], Path.cwd(), {}).read_head(path)
@@ -67,18 +73,20 @@ def _to_word(name: str, value: str) -> str:
 
 def read(words: Words, variables: Sequence[str], env_files: Sequence[Path], overrides: Sequence[str]) -> DrillRequest:
     """Return the request for the command, which is checked as `zrun` would check it. Raises UsageError."""
-    given = dict(words.options)
-    if refused := [name for name in _REFUSED if name in given]:
+    typed_options = dict(words.options)
+    if refused := [name for name in _REFUSED if name in typed_options]:
         raise UsageError(f"a drill does not take --{refused[0]}", "leave it out")
+
     pairs = [*words.options, *(("set", override) for override in overrides)]
     try:
-        form = choose_form(given, words.program, env.snapshot(), says_run=False)
-        options = (torchrun.options_from_environment(env.snapshot()) if form is Form.RANKS else {}) | given
+        form = choose_form(typed_options, words.program, env.snapshot(), says_run=False)
+        options = (torchrun.options_from_environment(env.snapshot()) if form is Form.RANKS else {}) | typed_options
         spec = read_request(form, options, pairs, words.program).spec
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None
     if form is not Form.RANKS:  # the number of ranks is known only when the command launches them
         spec = msgspec.structs.replace(spec, nproc_per_node="auto")
+
     assigned = dict(variable.split("=", 1) for variable in variables if "=" in variable)
     return DrillRequest(
         None,
@@ -86,5 +94,5 @@ def read(words: Words, variables: Sequence[str], env_files: Sequence[Path], over
         tuple(words.program),
         tuple(_to_word(name, value) for name, value in pairs if name not in _SET_BY_DRILL),
         variables=read_env_files(env_files, env.snapshot()) | assigned,
-        parent=Path(given.get("run-dir", ".")),
+        parent=Path(typed_options.get("run-dir", ".")),
     )

@@ -51,11 +51,13 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
             problems = error.problems if isinstance(error, SpecError) else ()
             console.put_json({"file": str(file), "error": str(error), "hint": error.hint, "problems": problems})
         raise
+
     unused = find_unused(spec, Way.UNKNOWN)
     for text in (*unused, *check_job_timeouts(spec)):
         console.say(f"zrun: warning: {text}", "yellow")
     for text in inherited.check_unexpanded(spec.env, env.snapshot()):
         console.say(f"zrun: {text}", "yellow")
+
     if as_json:
         console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": unused})
         return 0
@@ -73,22 +75,23 @@ class _WithCommand(click.Command):
     """Treats everything after its own arguments as the value of --run."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        at = 0
+        index = 0
         has_file = False
-        while at < len(args):
-            word = args[at]
+        while index < len(args):
+            word = args[index]
             if word.partition("=")[0] in ("--name", "--run", "--json", "--help", "-h"):
-                at += 2 if word in ("--name", "--run") else 1
-            elif not has_file and _is_job_file(word, args[at + 1 :]):
-                at = at + 1
+                index += 2 if word in ("--name", "--run") else 1
+            elif not has_file and _is_job_file(word, args[index + 1 :]):
+                index = index + 1
                 has_file = True
             else:
-                args = [*args[:at], "--run", shlex.join(args[at + (word == "--") :])]
+                args = [*args[:index], "--run", shlex.join(args[index + (word == "--") :])]
                 break
         return super().parse_args(ctx, args)
 
 
 def _is_job_file(word: str, rest: list[str]) -> bool:
+    """Whether a word of `zrun init` names the file to write, and does not begin the command."""
     if word.startswith("-") or word.endswith((".py", ".sh")):
         return False
     return word.endswith((".yaml", ".yml")) or not rest or rest[0].partition("=")[0] in ("--name", "--run", "--json")

@@ -41,19 +41,25 @@ def measure_nodes(spec: JobSpec, runs_dir: Path, address: str) -> Measurement:
 
     Raises ZrunError on failure. The benchmark job is always stopped.
     """
-    sweep = build_benchmark_job(spec)
+    benchmark = build_benchmark_job(spec)
     with Client(address, token_from_env(), timeout_s=30.0) as client:
-        folder = runs.make_folder(runs_dir, sweep.name)
-        mine, _ = env.without_launchers(env.snapshot())
-        body = {"spec": spec_to_dict(sweep), "run_dir": str(folder.root), "env": mine, "secrets": {}, "fresh": True}
+        folder = runs.make_folder(runs_dir, benchmark.name)
+        variables, _ = env.without_launchers(env.snapshot())
+        body = {
+            "spec": spec_to_dict(benchmark),
+            "run_dir": str(folder.root),
+            "env": variables,
+            "secrets": {},
+            "fresh": True,
+        }
         job = str(client.submit(body)["job"])
         console.say(f"zrun: {job}: timing collectives across {spec.nodes_max} node(s), about half a minute")
         try:
-            found = _wait_for_measurements(client, job)
+            links = _wait_for_measurements(client, job)
         finally:
             if client.status(job)["state"] not in FINAL:
                 client.send_command(job, "stop", {"now": True})
-    return parse_measurement(found, address)
+    return parse_measurement(links, address)
 
 
 def build_benchmark_job(spec: JobSpec) -> JobSpec:
@@ -84,20 +90,22 @@ def _wait_for_measurements(client: Client, job: str) -> Mapping[str, Any]:
         if state in FINAL:
             break
         time.sleep(_EVERY_S)
-    found = status["metrics"].get("links")
+
+    links = status["metrics"].get("links")
     if state != JobState.SUCCEEDED:
         raise ZrunError(f"{job} is {state}: {status['reason']}", f"see `zrun logs {job}`")
-    if not isinstance(found, dict):
+    if not isinstance(links, dict):
         raise UsageError(f"{job} reported no measurements", "install this version of zrun on its nodes")
-    return found
+    return links
 
 
 _MAX_LOCAL_RANKS: Final = 8
 
 
 def _field_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    for one in reversed(PLAN.fields):
-        function = click.option(option(one.name), one.name, metavar="VALUE", help=one.doc)(function)
+    """Add an option for each field of the `plan` block."""
+    for field in reversed(PLAN.fields):
+        function = click.option(option(field.name), field.name, metavar="VALUE", help=field.doc)(function)
     return function
 
 
@@ -132,74 +140,78 @@ def plan(
             "--measure --coordinator requires a job file to select the nodes",
             "run `zrun plan job.yaml --measure --coordinator URL`, or omit --coordinator to measure this machine",
         )
+
     inputs, spec = _load_inputs({name: text for name, text in options.items() if text is not None}, file, overrides)
     runs_dir = default_runs_folder(file.parent) if file else None
-    place = planning.build_context(spec, runs_dir)
+    context = planning.build_context(spec, runs_dir)
     address = coordinator or env.get(env.COORDINATOR)
+
     origins: dict[str, str] = {}
     if spec is not None:
-        inputs = planning.with_earlier_run(inputs, place, origins)
+        inputs = planning.with_earlier_run(inputs, context, origins)
     if measure:
-        inputs = local_plan.with_links(inputs, _measure_links(inputs, spec, runs_dir, place, address), origins)
+        inputs = local_plan.with_links(inputs, _measure_links(inputs, spec, runs_dir, context, address), origins)
     else:
         inputs = local_plan.with_saved_links(inputs, origins, address)
-    every_s = planning.every_s(spec, place) if spec else None
-    found = local_plan.compute_plan(inputs, resolve_model_size(inputs, place), every_s, origins)
-    found["measured_wraps"] = _measure_wraps(inputs, place) if measure_wrap else None
+
+    every_s = planning.every_s(spec, context) if spec else None
+    estimate = local_plan.compute_plan(inputs, resolve_model_size(inputs, context), every_s, origins)
+    estimate["measured_wraps"] = _measure_wraps(inputs, context) if measure_wrap else None
     if as_json:
-        console.put_json(found)
+        console.put_json(estimate)
     else:
-        _show(found)
+        _show(estimate)
     return 0
 
 
-def _load_inputs(given: dict[str, str], file: Path | None, overrides: tuple[str, ...]) -> tuple[Plan, JobSpec | None]:
+def _load_inputs(options: dict[str, str], file: Path | None, overrides: tuple[str, ...]) -> tuple[Plan, JobSpec | None]:
     """Apply the options to the file's `plan` block. Raises SpecError listing the errors in either."""
     if file is None and overrides:
         raise UsageError("--set requires a job file", "zrun plan job.yaml --set a.b=c")
     problems = Problems()
-    values = read_options(given, problems)
+    values = read_options(options, problems)
     if problems.count:
         raise SpecError("zrun plan: invalid options", "see `zrun plan --help`", problems.rendered())
+
     if file is None:
         if not {"params", "model"} & set(values):
             raise UsageError(
                 "no model or job file given", "zrun plan --params 27B --world 64 --memory 80GB, or zrun plan job.yaml"
             )
         return Plan(**values), None
+
     spec = load_job(file, overrides=overrides)
     block = planning.get_plan_inputs(spec)
-    for one, other in (
-        ("params", "model"),
-        ("model", "params"),
-    ):  # these are alternatives: an option replaces the other one in the file
-        if one in values and other not in values:
-            block = replace(block, **{other: None})
+    # An option for one of these replaces the other one in the file.
+    for name, alternative in (("params", "model"), ("model", "params")):
+        if name in values and alternative not in values:
+            block = replace(block, **{alternative: None})
     return replace(block, **values), spec
 
 
 def _measure_links(
-    inputs: Plan, spec: JobSpec | None, runs_dir: Path | None, place: ModelContext, address: str
+    inputs: Plan, spec: JobSpec | None, runs_dir: Path | None, context: ModelContext, address: str
 ) -> Measurement:
     """Measure links across the coordinator's nodes, or between local ranks, and save the result."""
     if address and spec is not None and runs_dir is not None:
-        one = measure_nodes(spec, runs_dir, address)
+        measurement = measure_nodes(spec, runs_dir, address)
     else:
         ranks = _local_ranks(inputs)
         console.say(f"zrun: timing collectives between {ranks} local ranks, about half a minute")
-        one = benchmarks.measure(ranks, place.python, place.workdir, planning.rank_env(place.env))
+        measurement = benchmarks.measure(ranks, context.python, context.workdir, planning.rank_env(context.env))
         if inputs.world and inputs.ranks_per_node and inputs.world > inputs.ranks_per_node:
             console.say("zrun: to measure links between nodes, run `zrun plan FILE --measure --coordinator URL`")
-    benchmarks.save_measurement(local_plan.links_file(), one)
+
+    benchmarks.save_measurement(local_plan.links_file(), measurement)
     console.say(f"zrun: measurements saved to {local_plan.links_file()}")
-    return one
+    return measurement
 
 
 def _local_ranks(inputs: Plan) -> int:
     return max(2, min(inputs.ranks_per_node or 2, inputs.world or 2, os.cpu_count() or 2, _MAX_LOCAL_RANKS))
 
 
-def _measure_wraps(inputs: Plan, place: ModelContext) -> dict[str, Any]:
+def _measure_wraps(inputs: Plan, context: ModelContext) -> dict[str, Any]:
     if inputs.model is None or inputs.loss is None:
         raise UsageError(
             "--measure-wrap requires a model and a loss function",
@@ -208,12 +220,12 @@ def _measure_wraps(inputs: Plan, place: ModelContext) -> dict[str, Any]:
     ranks = _local_ranks(inputs)
     console.say(f"zrun: timing each wrapping policy for {inputs.model} on {ranks} local ranks")
     return benchmarks.measure_wraps(
-        inputs.model, inputs.loss, inputs.micro_batch or 1, ranks, place.python, place.workdir, place.env
+        inputs.model, inputs.loss, inputs.micro_batch or 1, ranks, context.python, context.workdir, context.env
     )
 
 
-def _show(found: dict[str, Any]) -> None:
-    rows = console.table(table.COLUMNS, table.format_rows(found))
-    console.put("\n".join([*table.format_heading(found), "", rows, ""]))
-    for line in table.format_footer(found):
+def _show(estimate: dict[str, Any]) -> None:
+    rows = console.table(table.COLUMNS, table.format_rows(estimate))
+    console.put("\n".join([*table.format_heading(estimate), "", rows, ""]))
+    for line in table.format_footer(estimate):
         console.put(console.clean(line))

@@ -40,10 +40,12 @@ def render(
     Example:
       zrun render --to slurm job.yaml -- --partition=gpu --time=1-0
     """  # noqa: D301 - click needs a real backspace character
-    made = render_job(target, file, variables, overrides, options, env_files)
-    for hint in made.hints:
+    rendering = render_job(target, file, variables, overrides, options, env_files)
+    for hint in rendering.hints:
         console.say(f"zrun: {hint}", "yellow")
-    console.put_json({"target": target, "text": made.text}) if as_json else console.put(made.text.rstrip("\n"))
+    console.put_json({"target": target, "text": rendering.text}) if as_json else console.put(
+        rendering.text.rstrip("\n")
+    )
     return Exit.DONE
 
 
@@ -56,17 +58,18 @@ def render_job(
     env_files: tuple[Path, ...] = (),
 ) -> RenderResult:
     """Render a job file. Raises SpecError if it is invalid, or UsageError if the target cannot express it."""
-    given = JobInput.read(file, env_files, overrides=overrides, variables=variables)
-    spec = given.load()
-    export_secrets(spec, given.from_files)
+    job_input = JobInput.read(file, env_files, overrides=overrides, variables=variables)
+    spec = job_input.load()
+    export_secrets(spec, job_input.from_files)
+
     if target == "slurm":
-        asked = replace(given.for_batch_script(spec, find_executable()), options=options)
+        request = replace(job_input.for_batch_script(spec, find_executable()), options=options)
     else:  # a pod cannot read the files. It gets their secrets from a Secret.
-        names = [name for name in given.from_files if name not in spec.secret_names]
-        again = forward_options((*names, *variables), (), overrides)
-        asked = RenderRequest(spec, file.absolute(), find_executable(), again, options=options)
-    made: RenderResult = import_module(f"zrun.render.{target}").render(asked)
-    return made
+        names = [name for name in job_input.from_files if name not in spec.secret_names]
+        launch_options = forward_options((*names, *variables), (), overrides)
+        request = RenderRequest(spec, file.absolute(), find_executable(), launch_options, options=options)
+    rendering: RenderResult = import_module(f"zrun.render.{target}").render(request)
+    return rendering
 
 
 def find_executable() -> str:

@@ -19,7 +19,7 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
 
     Returns immediately. Use `zrun wait` to wait until the job has stopped. A job in Slurm's queue is cancelled.
     """
-    found = Job(target)
+    job = Job(target)
     before = target.status()
     if now:
         how = " immediately"
@@ -27,16 +27,18 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
         how = " after a save"
     else:
         how = ", without a save by zrun"
-    if not found.stop(now=now):
-        console.say(f"zrun: {found.id} is already {found.status().state}")
+
+    if not job.stop(now=now):
+        console.say(f"zrun: {job.id} is already {job.status().state}")
+    # A status has the key `slurm_job` while Slurm holds the run, and no coordinator answers for it.
     elif "slurm_job" not in before:
-        console.say(f"zrun: stopping {found.id}{how}")
-    elif found.status().finished:
-        console.say(f"zrun: stopped {found.id}; Slurm job {found.slurm_id} does not continue it")
+        console.say(f"zrun: stopping {job.id}{how}")
+    elif job.status().finished:
+        console.say(f"zrun: stopped {job.id}; Slurm job {job.slurm_id} does not continue it")
     else:
-        console.say(f"zrun: stopping {found.id} through its run directory, because its coordinator does not answer")
+        console.say(f"zrun: stopping {job.id} through its run directory, because its coordinator does not answer")
     if as_json:
-        console.put_json(found.status().raw)
+        console.put_json(job.status().raw)
     return 0
 
 
@@ -45,19 +47,19 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
 def save(target: Target, timeout: str | None, as_json: bool) -> int:
     """Save a checkpoint of JOB and wait until it is committed. Training continues."""
     limit_s = parse_duration(timeout) if timeout else None
-    found = Job(target)
-    step = found.save(limit_s)
-    console.put_json({"job": found.id, "step": step}) if as_json else console.say(f"zrun: {found.id} saved step {step}")
+    job = Job(target)
+    step = job.save(limit_s)
+    console.put_json({"job": job.id, "step": step}) if as_json else console.say(f"zrun: {job.id} saved step {step}")
     return 0
 
 
 @job_command
 def restart(target: Target, as_json: bool) -> int:
     """Restart the workers of a live JOB from its latest saved state."""
-    found = target.status()
-    if found["state"] in FINAL or not found["live"]:
-        raise UsageError(f"{target.job} is not live ({as_shown(found)['state']})", target.resume_hint())
-    if "slurm_job" in found:
+    status = target.status()
+    if status["state"] in FINAL or not status["live"]:
+        raise UsageError(f"{target.job} is not live ({as_shown(status)['state']})", target.resume_hint())
+    if "slurm_job" in status:
         raise UsageError(f"{target.job} has no ranks to restart", target.resume_hint())
     with target.live_client() as client:
         client.send_command(target.job, "restart")

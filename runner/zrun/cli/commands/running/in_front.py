@@ -1,4 +1,9 @@
-"""`zrun COMMAND`: runs a user's whole command once. Its launches are taken over from within (cli/takeover.py)."""
+"""`zrun COMMAND`: runs a user's whole command once. Its launches are taken over from within (cli/takeover.py).
+
+A launcher, or a shell script that names one, runs as a child of this process (`run_launcher`). Any other command runs
+as the only rank of a job, which `finish_host` removes if it has done nothing but launch. Whatever runs the command is
+its *host*. The host and the launches communicate through a CommandFolder.
+"""
 
 import os
 import shutil
@@ -49,6 +54,7 @@ def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
     status = _host(spec, runs_dir)
     if status == -signal.SIGINT:
         die_of_interrupt()
+    # As in a shell, death by signal N is status 128 + N.
     return status if status >= 0 else 128 - status
 
 
@@ -67,7 +73,10 @@ def die_of_interrupt() -> None:
 
 
 def _host(spec: JobSpec, runs_dir: Path) -> int:
-    """Return the exit status, or the negated number of the signal by which the command is to be seen as ended."""
+    """Run the command as a child, and wait for it and its launches.
+
+    Return the exit status, or the negated number of the signal by which the command is to be seen as ended.
+    """
     with make_temporary_folder("zrun-command-") as path:
         folder = CommandFolder(Path(path))
         context = command_context(spec, runs_dir, env.snapshot())
@@ -77,18 +86,21 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             words = reveal_words(spec.run, env.snapshot())
             child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
-        if (ended := folder.ended()) is not None:
+
+        # A launch or a signal has ended the command early.
+        if (end_code := folder.ended()) is not None:
             processes.end_command(ending_signal)
-            processes.close_launches(folder, ended)
-            said = []
+            processes.close_launches(folder, end_code)
+            remarks = []
             has_rest = Path(spec.run[0]).name not in LAUNCHERS
             if has_rest and child.returncode != 0:  # with 0, it has run to its end and has left a launch behind
-                said.append("the rest of the command was not run")
-            if ended == Exit.PREEMPTED and not _has_advised(folder):
-                said.append("run the same command again to continue")
-            if said:
-                console.say(f"zrun: {'; '.join(said)}")
-            return -signal.SIGINT if ended == Exit.INTERRUPTED else ended
+                remarks.append("the rest of the command was not run")
+            if end_code == Exit.PREEMPTED and not _has_advised(folder):
+                remarks.append("run the same command again to continue")
+            if remarks:
+                console.say(f"zrun: {'; '.join(remarks)}")
+            return -signal.SIGINT if end_code == Exit.INTERRUPTED else end_code
+
         if not folder.has_launched():
             console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")
         if status < 0:
@@ -103,13 +115,15 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
     """Start the command as a shell would. Raises UsageError."""
     if never_activated := [folder for folder in training_folders() if folder not in os.get_exec_path()]:
         variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *never_activated])
-    first = Path(words[0])
+
+    program = Path(words[0])
     if "=" in words[0]:
         words = ["env", *words]
-    elif first.is_file():
-        with first.open("rb") as file:
-            can_execute = os.access(first, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
-        words = [*([] if can_execute else ["bash"]), str(first) if "/" in words[0] else f"./{first}", *words[1:]]
+    elif program.is_file():
+        with program.open("rb") as file:
+            can_execute = os.access(program, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
+        words = [*([] if can_execute else ["bash"]), str(program) if "/" in words[0] else f"./{program}", *words[1:]]
+
     try:
         return subprocess.Popen(words, env=variables, close_fds=False)
     except OSError as error:
@@ -117,7 +131,7 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
 
 
 def _has_advised(folder: CommandFolder) -> bool:
-    """The verdict of a preempted launch says how to resume it, which may need an option."""
+    """Whether a preempted launch has already said in its verdict how to resume it, which may need an option."""
     return any(read_state(RunFolder(Path(record).parent)) == JobState.PREEMPTED for record in folder.notes("records"))
 
 
@@ -129,22 +143,25 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
     escapes = processes.Escapes(
         lambda text: console.say(f"zrun: warning: {text}", "yellow"), folder.context().fields["secrets"]
     )
-    asked: int | None = None
+    first_signal: int | None = None
     while True:
         for number in signals.wait(_POLL_S):
             if number in _ENDING_SIGNALS:
-                asked = asked or number
+                first_signal = first_signal or number
                 if not folder.relay(number):
                     folder.end(processes.status_after(number))
+                    # Signal 0 stands for none: Ctrl-C must not arrive twice.
                     return 0, 0 if number == signal.SIGINT and _is_in_foreground() else number
+
         for pid, status in reap():
             if pid == child.pid:
                 child.returncode = status
         escapes.look()
+
         if folder.running():
             continue
-        if asked is not None:
-            folder.end(processes.status_after(asked))  # even if the launch has just succeeded
+        if first_signal is not None:
+            folder.end(processes.status_after(first_signal))  # even if the launch has just succeeded
         if folder.ended() is not None or (child.returncode is not None and not processes.is_launching()):
             return child.returncode or 0, signal.SIGTERM
 
@@ -174,6 +191,7 @@ def finish_host(folder: RunFolder | None, code: int) -> int:
     """Return the exit code after a job has ended. One that has only held the command is no run, and is removed."""
     if folder is None or not has_only_launched(folder):
         return code
+
     status = read_or_empty(folder.root / OUTCOME_FILE)
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)

@@ -165,11 +165,11 @@ def launch(
 
     overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
     text = sys.stdin.read() if stdin else _find_earlier_text(file, run_dir)
-    given = JobInput.read(file, env_files, text, variables=variables, overrides=overrides, arguments=arguments)
-    spec = given.load(
+    job_input = JobInput.read(file, env_files, text, variables=variables, overrides=overrides, arguments=arguments)
+    spec = job_input.load(
         allow_changed=allow_changed, on_this_machine=True, notify=lambda note: console.say(f"zrun: {note}")
     )
-    export_secrets(spec, given.from_files)
+    export_secrets(spec, job_input.from_files)
     if dry_run:
         _print_spec(spec, as_json=as_json)
         return Exit.DONE
@@ -184,18 +184,18 @@ def launch(
     if not agents_have_own_zrun:
         spec = with_active_python(spec, env.snapshot())
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
-    additions = given.additions(spec)
+    additions = job_input.additions(spec)
 
     if on == "slurm" and allocation is None:
         return _submit_to_slurm(
-            given, JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions), options
+            job_input, JobFile(runs_dir, spec, fresh=fresh, resume=resume, additions=additions), options
         )
 
     spec = inherited.inherit_non_utf8(spec)
     _warn_of_settings(spec)
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
     if allocation is not None and not stdin:
-        job_file = replace(job_file, source=(file.absolute(), hide(given.text, env.select(spec.secrets))))
+        job_file = replace(job_file, source=(file.absolute(), hide(job_input.text, env.select(spec.secrets))))
 
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
@@ -264,7 +264,7 @@ def _find_earlier_text(file: Path, run_dir: Path | None) -> str | None:
     return text
 
 
-def _submit_to_slurm(given: JobInput, job_file: JobFile, options: LaunchOptions) -> int:
+def _submit_to_slurm(job_input: JobInput, job_file: JobFile, options: LaunchOptions) -> int:
     from zrun.cli.launcher.slurm import follow
     from zrun.launch.start import slurm
 
@@ -276,16 +276,16 @@ def _submit_to_slurm(given: JobInput, job_file: JobFile, options: LaunchOptions)
 
     launches = []
     for task in tasks:
-        of_task = spec
+        task_spec = spec
         if task:
             variables = env.snapshot() | {"SLURM_ARRAY_TASK_ID": task}
-            of_task = given.load(allow_changed=spec.allow_changed, caller_env=variables)
-            of_task = msgspec.structs.replace(of_task, active_python=spec.active_python)
-        of_task = inherited.inherit_non_utf8(of_task)
-        launches.append(replace(job_file, spec=of_task, slurm=slurm_job.SlurmJob("", task=task)))
+            task_spec = job_input.load(allow_changed=spec.allow_changed, caller_env=variables)
+            task_spec = msgspec.structs.replace(task_spec, active_python=spec.active_python)
+        task_spec = inherited.inherit_non_utf8(task_spec)
+        launches.append(replace(job_file, spec=task_spec, slurm=slurm_job.SlurmJob("", task=task)))
 
     agent_flags = _forward_agent_flags(options)
-    request = given.for_batch_script(spec, find_executable(), [*_forward_launch_flags(job_file), *agent_flags])
+    request = job_input.for_batch_script(spec, find_executable(), [*_forward_launch_flags(job_file), *agent_flags])
     inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
     return follow(slurm.submit(request, launches, agent_flags), detach=options.detach, as_json=options.as_json)
 

@@ -39,11 +39,12 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     folders = dict.fromkeys(find(job or "-").local_folder() for job in jobs)
     others = [folder for folder in _known_runs() if folder not in folders]
     for folder in folders:
-        if why := find_obstacle(folder, others, unfinished=unfinished):
+        if obstacle := find_obstacle(folder, others, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
             if not find_obstacle(folder, [], unfinished=True):
                 hint += ", or pass --unfinished if it was interrupted"
-            raise UsageError(f"{folder.job} cannot be deleted: {why}", hint if why.startswith("it ") else "")
+            raise UsageError(f"{folder.job} cannot be deleted: {obstacle}", hint if obstacle.startswith("it ") else "")
+
     ask = not yes and sys.stdin.isatty()
     return _remove([*folders], others, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
 
@@ -63,10 +64,14 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
     known = _known_runs()
     old = [run for run in known if _ended_at(run) <= latest and _state(run) in states]
-    while obstacles := {run: why for run in old if (why := find_obstacle(run, [r for r in known if r not in old]))}:
-        for run, why in obstacles.items():
-            console.say(f"zrun: keeping {run.job}: {why}")
+
+    while obstacles := {
+        run: obstacle for run in old if (obstacle := find_obstacle(run, [other for other in known if other not in old]))
+    }:
+        for run, obstacle in obstacles.items():
+            console.say(f"zrun: keeping {run.job}: {obstacle}")
             old.remove(run)
+
     others = [run for run in known if run not in old]
     return _remove(old, others, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
 
@@ -80,7 +85,7 @@ def _state(folder: RunFolder) -> str:
 
 
 def _ended_at(folder: RunFolder) -> float:
-    """A run that was cancelled in Slurm's queue may have no verdict, or an old one."""
+    """Return when the run ended. One that was cancelled in Slurm's queue may have no verdict, or an old one."""
     files = (folder.verdict, slurm_record.locate(folder))
     return max((file.stat().st_mtime for file in files if file.exists()), default=math.inf)
 
@@ -88,22 +93,25 @@ def _ended_at(folder: RunFolder) -> float:
 def _remove(
     folders: Sequence[RunFolder], others: list[RunFolder], *, unfinished: bool, dry_run: bool, ask: bool, as_json: bool
 ) -> int:
+    """Show what deleting `folders` means, and delete them once confirmed. `others` are the runs that stay."""
     try:
         rows = {folder: _describe(plan_removal(folder)) for folder in folders}
     except OSError as error:
         raise UsageError(f"{error.filename} cannot be read: {error.strerror}; nothing was deleted") from error
     _show([*rows.values()], as_json=as_json)
+
     errors: list[str] = []
     if rows and not dry_run and (not ask or _confirm()):
         for folder, row in rows.items():
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
-                why = find_obstacle(folder, others, unfinished=unfinished)
-                if not why:
+                obstacle = find_obstacle(folder, others, unfinished=unfinished)
+                if not obstacle:
                     command_record.withdraw(folder)
-                problems = [f"{folder.job}: {why}"] if why else plan_removal(folder).execute()
+                problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
             errors += problems[:5]
         console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
+
     for error_text in errors:
         console.say(f"zrun: not deleted: {error_text}", "red")
     if as_json:
@@ -119,8 +127,8 @@ def _describe(removal: Removal) -> dict[str, Any]:
         "state": _state(folder),
         "dir": str(folder.root),
         "bytes": removal.freed_bytes,
-        "kept": [{"path": str(path), "reason": why} for path, why in removal.spared.items()],
-        "only_copies": [asdict(one) | {"path": str(one.path)} for one in only_copies],
+        "kept": [{"path": str(path), "reason": obstacle} for path, obstacle in removal.spared.items()],
+        "only_copies": [asdict(only_copy) | {"path": str(only_copy.path)} for only_copy in only_copies],
         "deleted": False,
     }
 

@@ -1,4 +1,8 @@
-"""`zrun resume`: resumes a run that is not live and follows it like `zrun launch`."""
+"""`zrun resume`: resumes a run that is not live and follows it like `zrun launch`.
+
+A job of a standing coordinator is resumed by a request to it. A run that zrun has submitted to Slurm is submitted
+again. Any other run gets a new supervisor on this machine.
+"""
 
 import shlex
 from contextlib import suppress
@@ -66,6 +70,7 @@ def resume(
     from_files = read_env_files(env_files, env.snapshot())
     for name in from_files.keys() & set(_secrets_in(target)) if from_files else ():
         env.put(name, from_files[name])
+
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
         options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
@@ -73,9 +78,15 @@ def resume(
             wanted = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
             client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
-    given = [*(("step", step), ("skip-batches", skip_batches)), *(("allow-changed", key) for key in allow_changed)]
-    repeating = "".join(f" --{name} {shlex.quote(str(value))}" for name, value in given if value is not None)
-    return _resume_embedded(target, allow_changed, rollback, repeating, detach=detach, as_json=as_json)
+
+    typed_options = [
+        *(("step", step), ("skip-batches", skip_batches)),
+        *(("allow-changed", key) for key in allow_changed),
+    ]
+    repeated_flags = "".join(
+        f" --{name} {shlex.quote(str(value))}" for name, value in typed_options if value is not None
+    )
+    return _resume_embedded(target, allow_changed, rollback, repeated_flags, detach=detach, as_json=as_json)
 
 
 def _find_submitted_job(target: Target, step: int | None) -> Target:
@@ -93,8 +104,8 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
 
 def _secrets_in(target: Target) -> list[str]:
     """Return the secret names from the local run directory. This shell's values replace the coordinator's."""
-    found = read_json(target.folder.spec_json) if target.folder else {}
-    return spec_from_dict(found).secret_names if found else []
+    stored_spec = read_json(target.folder.spec_json) if target.folder else {}
+    return spec_from_dict(stored_spec).secret_names if stored_spec else []
 
 
 def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]:
@@ -110,30 +121,34 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
 
 def _more_steps_hint(folder: RunFolder, spec: StoredSpec) -> str:
     """Explain how to train a succeeded job for more steps."""
-    saved = parse_location(spec["checkpoint"]["dir"], folder.root)
+    directory = parse_location(spec["checkpoint"]["dir"], folder.root)
     hint = f"{'the same command' if spec['torchrun'] else '`zrun launch`'} starts a new run"
     with suppress(OSError, ZrunError):  # those with the key `training` are of a framework, which ignores the field
-        if any(one.manifest and "training" not in one.manifest.fingerprint for one in scan(saved, tensors=False)):
-            more = f"--set checkpoint.resume={shlex.quote(str(saved))} --allow-changed total_steps"
+        if any(
+            checkpoint.manifest and "training" not in checkpoint.manifest.fingerprint
+            for checkpoint in scan(directory, tensors=False)
+        ):
+            more = f"--set checkpoint.resume={shlex.quote(str(directory))} --allow-changed total_steps"
             return f"{hint}; to train further from this one, add {more}"
     return f"{hint}; to train further, have the script load its own last checkpoint"
 
 
-def _restore_environment(folder: RunFolder, spec: JobSpec, repeating: str) -> None:
-    """Give a launch what its command had prepared, and name the variables in which this shell differs.
+def _restore_environment(folder: RunFolder, spec: JobSpec, repeated_flags: str) -> None:
+    """Restore the variables that a launch had got from its command, and name those in which this shell differs.
 
-    Raises UsageError with the command to repeat, which gets the options `repeating`.
+    If the launch cannot run alone, raises UsageError with the command to repeat, which includes `repeated_flags`.
     """
     if spec.torchrun is not None and spec.torchrun.taken_over:
         try:
             restored = launch_environment.restore(folder, spec)
         except NotRepeatableError as error:
-            hint = repeat_command(folder.job, spec.nodes_max, repeating)
+            hint = repeat_command(folder.job, spec.nodes_max, repeated_flags)
             typed = spec.torchrun.options.get(TYPED)
             why = f"{folder.job} is a launch of a command, and cannot be resumed alone: {error}"
             raise UsageError(why, spell_out(hint, typed) if typed else hint) from None
         if restored:
             console.say(f"zrun: the ranks get what their command had set: {format_list(restored, _MOST_NAMED)}")
+
     if changed := command_record.changed_variables(folder, spec):
         names = format_list(changed, _MOST_NAMED)
         console.say(f"zrun: warning: {folder.job} was started with other values of {names}; it now gets this shell's")
@@ -167,16 +182,18 @@ def _resume_embedded(
     target: Target,
     allow_changed: tuple[str, ...],
     rollback: dict[str, Any],
-    repeating: str,
+    repeated_flags: str,
     *,
     detach: bool,
     as_json: bool,
 ) -> int:
+    """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
     folder = target.folder
     spec = _read_spec(target, allow_changed)
     stored = decode(StoredSpec, spec)
     assert folder is not None
     check_own(folder)
+
     state = read_state(folder)
     if target.final() or not coordinator_responds(folder):
         _check_not_held(target)
@@ -189,6 +206,7 @@ def _resume_embedded(
             if rollback
             else f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`",
         )
+
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow
 
@@ -198,16 +216,18 @@ def _resume_embedded(
     slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec).secret_names)
-    _restore_environment(folder, spec_from_dict(spec), repeating)
+    _restore_environment(folder, spec_from_dict(spec), repeated_flags)
     inherited.print_warnings(spec)
+
     prepare_resume(folder, spec, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
     runs.move_to_slurm_job(folder)
     slurm_runs.begin(folder)
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
-    what = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")
-    console.say(f"zrun: {target.job}: {what}")
+
+    description = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")
+    console.say(f"zrun: {target.job}: {description}")
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")
     code = Viewer(

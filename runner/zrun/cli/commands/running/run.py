@@ -1,4 +1,8 @@
-"""`zrun [run] [OPTIONS] COMMAND`: runs a script with torchrun's options, or a whole command, without a job file."""
+"""`zrun [run] [OPTIONS] COMMAND`: runs a script with torchrun's options, or a whole command, without a job file.
+
+launch/command_form.py chooses the `Form` in which the words are run. In this module, `pairs` are the options as typed,
+including repeated ones, `options` has the final value of each, and `program` is the rest of the line.
+"""
 
 import atexit
 from dataclasses import replace
@@ -74,6 +78,7 @@ def run(ctx: click.Context) -> int:
         if "help" in options:
             click.echo(ctx.get_help())
             return Exit.DONE
+
         if typed := torchrun_form.describe_typed(pairs, program, says_run=says_run):
             options[TYPED] = typed
         return _run_command(form, options, pairs, program)
@@ -106,19 +111,22 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     if form is Form.COMMAND and "dry-run" not in options:
         descriptors.offer(program)
         in_front.pass_on_ignored_signals()
+
     request = read_request(form, options, pairs, program)
     _warn_of_unused_fields(form, request.spec, pairs)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
         return Exit.DONE
+
     runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
     allowed = [value for name, value in pairs if name == "allow-changed"]
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
+
     if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
         spec = msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, is_task=True))
-    same = Command(
+    command = Command(
         runs_dir,
         spec,
         slurm_job.from_env(),
@@ -129,9 +137,12 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         skip_batches=options.get("skip-batches"),
         say=console.say,
     )
+
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
-        code = torchrun_form.start(replace(request, spec=spec), in_front.leave_resume_to_launches(same), node, observer)
+        code = torchrun_form.start(
+            replace(request, spec=spec), in_front.leave_resume_to_launches(command), node, observer
+        )
     status = in_front.finish_host(observer.folder, code) if node is None else code
     if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()
@@ -152,7 +163,7 @@ def _warn_of_unused_fields(form: Form, spec: JobSpec, pairs: list[tuple[str, str
 
 
 def _read_step(options: dict[str, str]) -> int | None:
-    """Raises Wrong."""
+    """Return the value of --step, if any. Raises Wrong if it does not fit the other options."""
     if "step" not in options:
         if "skip-batches" in options:
             raise Wrong("--skip-batches needs --step", "name the checkpoint from before those batches")

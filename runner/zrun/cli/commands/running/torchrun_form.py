@@ -1,4 +1,9 @@
-"""Reads a torchrun command line into a job, and starts that job or joins it from a further node."""
+"""Reads a torchrun command line into a job, and starts that job or joins it from a further node.
+
+`parse` splits the words, `read_command` builds a Request from them, and `start` runs it. Both `zrun run` and the
+takeover process use this. As with torchrun, each node gets the same command. The first node starts the coordinator, and
+the others join it.
+"""
 
 import shlex
 import subprocess
@@ -66,10 +71,15 @@ _COUNT_DEVICES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Request:
+    """A job, with the parts of its command line that concern only this node."""
+
     spec: JobSpec
     meeting: rendezvous.Rendezvous | None
+    """Where the nodes meet, or None for one node."""
     ranks: LocalRanks
+    """The ranks whose output is shown."""
     layout: Layout | None
+    """Where the ranks' streams go. None shows their logs with a prefix."""
 
 
 def parse(words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
@@ -78,12 +88,17 @@ def parse(words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
 
 
 def read_command(given: dict[str, str], overrides: list[str], program: list[str], command: Translation) -> Request:
-    """Return the job for these options. `command` is empty, but for what is known apart from them. Raises Wrong."""
+    """Return the job for these options. Raises Wrong.
+
+    `command` collects the job's fields. It arrives with only what the caller knows apart from the options.
+    """
     if program and program[0].endswith((".yaml", ".yml")):
         raise Wrong(f"{program[0]} is a job file, not a script", f"run it with `zrun launch {program[0]}`")
+
     options = {name: value for name, value in given.items() if name != TYPED}
     meeting = None
-    shown = [one for one in options.pop("local-ranks-filter", "").split(",") if one]
+    rank_filter = [rank for rank in options.pop("local-ranks-filter", "").split(",") if rank]
+
     try:
         _, nodes = units.nodes(options.get("nnodes", "1"))
     except Wrong as wrong:
@@ -97,6 +112,7 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
             command.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
     elif options.get("rdzv-backend", "static") == "static" and options.get("node-rank", "0") != "0":
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
+
     if options.get("nproc-per-node", "").isalpha():
         options["nproc-per-node"] = _count_devices(options["nproc-per-node"], command)
     if "restart-args" in options:
@@ -105,29 +121,32 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
         command.set("observe", "true", "--observe")
     if "capture-loop" in options:
         command.set("checkpoint.capture_loop", "true", "--capture-loop")
+
     options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
     if "rank-prefix" not in options:
         options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}
     torchrun.apply_options(command, options, program, [])
     translate(command)
     spec = load_command(command, options.get("name") or name_for(command.run), overrides, on_this_machine=True)
+
     own = {name: value for name, value in given.items() if name in _PASSED_ON}
     values = torchrun_values.resolve(Torchrun(options=own), given, meeting, spec)
     # An agent that gets one of these from the scheduler must not preempt the job first, with TERM.
     preempt = msgspec.structs.replace(
-        spec.preempt, signals=[s for s in spec.preempt.signals if s not in values.signals]
+        spec.preempt, signals=[name for name in spec.preempt.signals if name not in values.signals]
     )
     spec = hide_secrets(msgspec.structs.replace(spec, torchrun=values, preempt=preempt), command.environment)
     if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
+
     for notice in command.notices:
         console.say(f"zrun: {notice}")
-    local = frozenset(torchrun.read_integer("--local-ranks-filter", one) for one in shown)
-    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, local)
+    shown_ranks = frozenset(torchrun.read_integer("--local-ranks-filter", rank) for rank in rank_filter)
+    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, shown_ranks)
     if layout is not None and spec.secrets:
         console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
         layout = None
-    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, local), layout)
+    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, shown_ranks), layout)
 
 
 def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run: bool) -> str:
@@ -142,6 +161,7 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
         elif name not in {"fresh", *_RESUMING}:
             words += [f"--{name}={value}"] if value.startswith("-") else [f"--{name}", value]
     words += program
+
     sets_variable = any(name == "set" and value.startswith("env") for name, value in pairs)
     may_hold_secret = sets_variable or bool(find_secrets(tuple(words)))
     is_scheduled = slurm_job.from_env() is not None or bool(env.get("KUBERNETES_SERVICE_HOST"))
@@ -159,11 +179,11 @@ def name_for(words: list[str]) -> str:
 def _count_devices(kind: str, command: Translation) -> str:
     """Ask torch what auto, gpu, cpu or xpu means here, so that the world size is the same as under torchrun."""
     argv = [command.environment.get("PYTHON_EXEC") or default_python(), "-c", _COUNT_DEVICES, kind]
-    done = subprocess.run(argv, capture_output=True, errors="replace", check=False)
-    if done.returncode:
-        cause = done.stderr.strip().rpartition("\n")[2]
+    process = subprocess.run(argv, capture_output=True, errors="replace", check=False)
+    if process.returncode:
+        cause = process.stderr.strip().rpartition("\n")[2]
         raise Wrong(f"--nproc-per-node {kind}: {cause}", "give a number")
-    return done.stdout.split()[-1]
+    return process.stdout.split()[-1]
 
 
 @contextmanager
@@ -187,6 +207,7 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
     if request.meeting is None or node is None:
         inherited.print_warnings(spec_to_dict(spec))
         code = launch_embedded(spec, command, options)
+        # An earlier run was resumed on a guess, and its state did not fit. This time a new run starts.
         if code and command.was_refused():
             return launch_embedded(spec, command, options)
         return code
@@ -203,12 +224,14 @@ def _start_node(
         refuse_isolated_pod(command.runs_dir, meeting.host)
     elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
+
     if not node.first:
         from zrun.cli.launcher.join import join
 
         assert options.ranks is not None
         inherited.print_python(spec_to_dict(spec))
         return join(spec, meeting, options.ranks, command.runs_dir, options.layout, options.observer)
+
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(
         rendezvous.listen_address(meeting),
@@ -217,6 +240,7 @@ def _start_node(
         node=node.name,
         address=rendezvous.published_address(meeting),
     )
+    # torch's store needs the given port, so the coordinator listens on another one, to which nodes are referred.
     if spec.torchrun is not None and spec.torchrun.port:
         backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
     timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s

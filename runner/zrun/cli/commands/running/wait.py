@@ -18,12 +18,12 @@ def wait(target: Target, timeout: str | None, as_json: bool) -> int:
     Exit codes: 0 SUCCEEDED, 100 FAILED, 101 not finished, 103 STOPPED, 104 timed out, 105 PREEMPTED.
     """
     limit_s = parse_duration(timeout) if timeout else None
-    found = Job(target)
+    job = Job(target)
     try:
-        status = found.wait(limit_s)
+        status = job.wait(limit_s)
     except WaitTimeoutError as error:
         if as_json:
             console.put_json(error.status.raw if error.status else {"live": False})
         raise
-    console.put_json(status.raw) if as_json else console.say(f"zrun: {found.id} {status.state}: {status.reason}")
+    console.put_json(status.raw) if as_json else console.say(f"zrun: {job.id} {status.state}: {status.reason}")
     return final_code(decode_status(status.raw))
