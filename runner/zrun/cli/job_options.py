@@ -75,7 +75,15 @@ class JobInput:
         carried = {name: value for name, value in self.from_files.items() if name not in credentials}
         launch_options = forward_options(self.variables, self.env_files if credentials else (), self.overrides)
         file = self.file.absolute()
-        return RenderRequest(spec, file, zrun, (*launch_options, *flags), tuple(self.arguments), (), self.text, carried)
+        return RenderRequest(
+            spec,
+            file,
+            zrun,
+            again=(*launch_options, *flags),
+            arguments=tuple(self.arguments),
+            text=self.text,
+            variables=carried,
+        )
 
 
 def load_with_env_files(file: Path, env_files: Sequence[Path], **options: Any) -> JobSpec:

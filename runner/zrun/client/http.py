@@ -70,7 +70,8 @@ class Client:
         target = f"{path}?{query}" if query else path
         content = None if body is None else json.dumps(body)  # ASCII: environment values may not be valid UTF-8
         all_headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        all_headers |= {} if body is None else {"content-type": "application/json"}
+        if body is not None:
+            all_headers["content-type"] = "application/json"
         all_headers |= headers or {}
 
         try:

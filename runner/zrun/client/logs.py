@@ -38,9 +38,10 @@ def read_logs(
         faults = _faults(target, chosen)
         failed_ranks = {(attempt, incident["rank"]) for attempt, incident in faults if incident["rank"] is not None}
         lines: Iterable[Line] = merge.first_error(target.folder, chosen, failed_ranks, wanted)
-        if not lines and faults and faults[0][1]["headline"]:
-            cause = "".join(filter(str.isprintable, faults[0][1]["headline"]))
-            stdio.say(f"zrun: no matching error was logged; attempt {faults[0][0]} ended because of {cause}")
+        failed_attempt, fault = faults[0] if faults else (0, None)
+        if not lines and fault and fault["headline"]:
+            cause = "".join(filter(str.isprintable, fault["headline"]))
+            stdio.say(f"zrun: no matching error was logged; attempt {failed_attempt} ended because of {cause}")
         elif not lines and not follow:
             _report_no_error(target.folder, chosen)
     else:

@@ -188,7 +188,8 @@ class Target:
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
-            why += f" ({elsewhere})" if (elsewhere := self._elsewhere()) else ""
+            if elsewhere := self._elsewhere():
+                why += f" ({elsewhere})"
         else:
             changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}
             why = "interrupted: no coordinator is alive"
@@ -299,7 +300,7 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
         job = _find_by_slurm_job(job, entries) or job
 
-    chosen = choose(job, [run[:2] for run in runs])
+    chosen = choose(job, [(job_id, name) for job_id, name, _, _ in runs])
     return locate(*next(run for run in runs if run[0] == chosen))
 
 
@@ -351,10 +352,10 @@ def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
             raise NotFoundError("no jobs found", "start one by putting `zrun` in front of your training command")
         return candidates[0][0]
 
-    if exact := [job_id for job_id, _ in candidates if job_id == job] or [
-        job_id for job_id, name in candidates if name == job
-    ]:
-        return exact[0]
+    if any(job_id == job for job_id, _ in candidates):
+        return job
+    if named := [job_id for job_id, name in candidates if name == job]:
+        return named[0]
 
     prefixed = [job_id for job_id, _ in candidates if job_id.startswith(job)]
     if len(prefixed) > 1:

@@ -60,15 +60,18 @@ def submit(
     runs = Path(run_dir).absolute() if run_dir else default_runs_folder(project)
     path = _write_job_file(file, runs) if isinstance(file, Mapping) else Path(file).absolute()
     coordinator = coordinator or environment.get(environment.COORDINATOR)
-    options = [
-        f"--run-dir={runs}",
-        *(f"--env={name}={value}" for name, value in (env or {}).items()),
-        *(f"--set={k}={str(v).lower() if isinstance(v, bool) else v}" for k, v in (overrides or {}).items()),
-        *(["--fresh"] if fresh else []),
-        *([f"--on={on}"] if on else []),
-        *(["--json"] if on == "slurm" else []),  # otherwise it prints the id of the Slurm job
-        *([f"--coordinator={coordinator}"] if coordinator else []),
-    ]
+
+    options = [f"--run-dir={runs}", *(f"--env={name}={value}" for name, value in (env or {}).items())]
+    for field, value in (overrides or {}).items():
+        options.append(f"--set={field}={str(value).lower() if isinstance(value, bool) else value}")
+    if fresh:
+        options.append("--fresh")
+    if on:
+        options.append(f"--on={on}")
+    if on == "slurm":
+        options.append("--json")  # otherwise it prints the id of the Slurm job
+    if coordinator:
+        options.append(f"--coordinator={coordinator}")
 
     command = [*own_command("zrun.cli.main"), "launch", "--detach", *options, str(path)]
     process = subprocess.run(

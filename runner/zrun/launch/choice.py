@@ -397,7 +397,8 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
     if request.fresh or request.observe or not earlier:
         return _NEW
     if not same:
-        return _explain_mismatch(*min(earlier, key=lambda pair: pair[1].distance))
+        closest_run, closest_match = min(earlier, key=lambda pair: pair[1].distance)
+        return _explain_mismatch(closest_run, closest_match)
     if live := next((run for run, _ in same if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
 
@@ -422,8 +423,11 @@ def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun
     """
     if all(run.state == JobState.SUCCEEDED for run, _ in same[1:]):
         return list(same)
-    own = next((pair for pair in same if not pair[0].edited), same[0])
-    return list(same) if own[0].state == JobState.SUCCEEDED else [own, *(pair for pair in same if pair is not own)]
+    position = next((position for position, (run, _) in enumerate(same) if not run.edited), 0)
+    unedited_run, _ = same[position]
+    if unedited_run.state == JobState.SUCCEEDED:
+        return list(same)
+    return [same[position], *same[:position], *same[position + 1 :]]
 
 
 def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
@@ -440,8 +444,11 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
     exact = [(run, match) for run, match in job_runs if not match.distance]
     similar = [(run, match) for run, match in job_runs if match.is_incidental]
     unedited = [(run, match) for run, match in exact if not run.edited]
+    candidates = unedited or exact
+    if not candidates and len(similar) == 1:
+        candidates = similar
 
-    for run, match in unedited or exact or (similar if len(similar) == 1 else []):
+    for run, match in candidates:
         was_interrupted = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
         if was_interrupted and not (match.has_twin and request.is_launch):
             choice = _resume_requeued(run, slurm)

@@ -165,15 +165,17 @@ class CommandPart(RunObserver):
         unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
         if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
             return None
-        is_finished = (
-            self._command.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options
-        )
-        return None if is_finished or self._command_folder.note("resumed") else unused_runs[job]
+        if self._command.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options:
+            return None
+        is_taken = bool(self._command_folder.note("resumed"))  # only the first launch to get here has the run
+        return None if is_taken else unused_runs[job]
 
     def _place(self, spec: JobSpec, position: int) -> JobSpec:
         """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share."""
         last = self._last
-        own_run = self._asked or (last.folder if last and last.match and not last.match.has_twin else None)
+        own_run = self._asked
+        if own_run is None and last and last.match and not last.match.has_twin:
+            own_run = last.folder
         if own_run is None and self._command.named and self._family:
             own_run = self._family[0]
         if own_run is not None:
@@ -186,12 +188,11 @@ class CommandPart(RunObserver):
         directory = read_spec(own_run)["checkpoint"]["dir"] if own_run else ""
         if directory.rpartition("/")[0] != shared_dir:
             taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
-            candidates = (f"{shared_dir}/{self._numbered(number)}" for number in count(position))
-            directory = next(
-                candidate
-                for candidate in candidates
-                if candidate not in taken and candidate not in self._command_folder.note("dirs", candidate)
-            )
+            for number in count(position):
+                directory = f"{shared_dir}/{self._numbered(number)}"
+                # The note reserves the directory against the command's other launches.
+                if directory not in taken and directory not in self._command_folder.note("dirs", directory):
+                    break
         return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
 
     def command(self) -> Command:

@@ -60,7 +60,10 @@ def _digest_before(file: str, end: int) -> str:
 def print_again(folder: RunFolder, host_pid: int) -> None:
     """Print the logs of the first node's ranks to each stream that the command has redirected, as with `| tee`."""
     redirected = {name: stream for stream, name in NAMES.items() if _is_redirected(stream, host_pid)}
-    for attempt in logs.attempts(folder) if redirected else ():
+    if not redirected:
+        return
+
+    for attempt in logs.attempts(folder):
         rank_logs = (
             takewhile(_is_of_first_node, _read(folder.rank_log(attempt, rank))) for rank in logs.ranks(folder, attempt)
         )

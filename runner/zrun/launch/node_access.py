@@ -84,8 +84,10 @@ class JoinWatch:
             self._hopeless_since = None
             return ""
 
-        self._hopeless_since = now if self._hopeless_since is None else self._hopeless_since
-        if len(refused) + max(1, len(joined)) < self.spec.nodes_max and now - self._hopeless_since < LATECOMERS_S:
+        if self._hopeless_since is None:
+            self._hopeless_since = now
+        awaits_latecomers = len(refused) + max(1, len(joined)) < self.spec.nodes_max
+        if awaits_latecomers and now - self._hopeless_since < LATECOMERS_S:
             return ""
         self.locked_out = sorted(refused)
         return "other nodes have no token for this job"

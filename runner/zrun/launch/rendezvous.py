@@ -58,7 +58,8 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
 
     if endpoint or not static:
         host, port = split_endpoint(endpoint or "localhost", DEFAULT_PORTS[backend])
-        for name in ("master-addr", "master-port", *(() if static else ("node-rank",))):
+        overridden = ("master-addr", "master-port") if static else ("master-addr", "master-port", "node-rank")
+        for name in overridden:
             if name in options:
                 ignore(f"--{name}", "as under torchrun, the --rdzv options take precedence")
     else:
@@ -71,13 +72,13 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
     conf = {key.strip(): value.strip() for key, _, value in pairs}
     timeout = conf.pop("timeout", "900") if static else conf.pop("join_timeout", "600")
     rendezvous = Rendezvous(
-        host,
-        port,
-        options.get("rdzv-id", "none") if not static else "",
-        read_integer("--node-rank", options.get("node-rank", "0"), nodes - 1) if static else None,
-        conf.pop("is_host").lower() in ("1", "true", "t", "yes", "y") if "is_host" in conf else None,
-        read_integer("--rdzv-conf", timeout),
-        read_integer("--rdzv-conf", conf.pop("last_call_timeout", "30")),
+        host=host,
+        port=port,
+        id=options.get("rdzv-id", "none") if not static else "",
+        node_rank=read_integer("--node-rank", options.get("node-rank", "0"), nodes - 1) if static else None,
+        is_host=conf.pop("is_host").lower() in ("1", "true", "t", "yes", "y") if "is_host" in conf else None,
+        timeout_s=read_integer("--rdzv-conf", timeout),
+        last_call_s=read_integer("--rdzv-conf", conf.pop("last_call_timeout", "30")),
     )
 
     for key in conf:
@@ -102,7 +103,8 @@ def resolve(host: str) -> list[str]:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return sorted({str(entry[4][0]) for entry in entries}, key=lambda address: (":" in address, address))
+    addresses = {str(socket_address[0]) for *_, socket_address in entries}
+    return sorted(addresses, key=lambda address: (":" in address, address))
 
 
 @contextmanager
@@ -110,7 +112,8 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
     """Name this node. Commands that share a machine are numbered, by an abstract socket held during the block."""
     host = env.get("SLURMD_NODENAME") or socket.gethostname()
     if (rank := rendezvous.node_rank) is not None:
-        yield Node(f"{rank:0{len(str(nodes - 1))}}-{host}", rank == 0)
+        digits = len(str(nodes - 1))  # so that the names sort by rank
+        yield Node(f"{rank:0{digits}}-{host}", first=rank == 0)
         return
 
     is_host = rendezvous.is_host
@@ -135,7 +138,9 @@ def listen_address(rendezvous: Rendezvous) -> str:
 
     Like torchrun's store, it listens on all interfaces: other nodes may know this one by another address.
     """
-    address = ANY_ADDRESS[any(":" in address for address in resolve(rendezvous.host)[:1])]
+    any_ipv4, any_ipv6 = ANY_ADDRESS
+    resolved = resolve(rendezvous.host)
+    address = any_ipv6 if resolved and ":" in resolved[0] else any_ipv4
     try:
         _try_bind(address, rendezvous.port)
     except OSError as error:

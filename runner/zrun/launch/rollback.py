@@ -97,7 +97,9 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
     if is_framework:  # Trainer and Lightning count a skipped step, so the numbers never shift
         return list(steps)
 
-    first = cursor.get("ordinal", manifest.step) + steps.start - manifest.step
+    saved_ordinal = cursor.get("ordinal", manifest.step)
+    first = saved_ordinal + steps.start - manifest.step
     for ordinal in sorted(skipped):
-        first += cursor.get("ordinal", manifest.step) < ordinal <= first
+        if saved_ordinal < ordinal <= first:
+            first += 1
     return list(islice((ordinal for ordinal in count(first) if ordinal not in skipped), len(steps)))

@@ -100,13 +100,13 @@ class Command:
 
     def _request(self) -> LaunchRequest:
         return LaunchRequest(
-            self.spec.name,
-            str(self.runs_dir),
-            Source.NAMED_COMMAND if self.named else Source.COMMAND,
-            self.fresh,
-            self.resume,
-            self.spec.observe,
-            self.slurm,
+            name=self.spec.name,
+            place=str(self.runs_dir),
+            source=Source.NAMED_COMMAND if self.named else Source.COMMAND,
+            fresh=self.fresh,
+            resume=self.resume,
+            observe=self.spec.observe,
+            slurm=self.slurm,
             goes_back=self.step is not None,
         )
 
@@ -186,7 +186,8 @@ class Command:
             if record is None or record.folder.spec_json.exists():
                 return None
             changed = self.compare(record)
-            if not self.named and (changed is None or changed.words or (changed.variables and self.resume is None)):
+            is_other_command = changed is None or changed.words or (changed.variables and self.resume is None)
+            if is_other_command and not self.named:
                 return None
             job = record.folder.job
 
@@ -226,9 +227,9 @@ class CommandRun(StoredRun):
         if (changed := self.command.compare(record)) is None:
             return None
         return Match(
-            changed.variables,
-            len(changed.words),
-            self._is_incidental(changed),
+            changed=changed.variables,
+            other_arguments=len(changed.words),
+            is_incidental=self._is_incidental(changed),
             has_twin=record.has_twin,
             other_contents=self._rewritten(record, changed),
         )

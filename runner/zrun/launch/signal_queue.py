@@ -46,5 +46,6 @@ class SignalQueue:
             ready, _, _ = select.select([self._woken], [], [], timeout_s)
             if ready:
                 os.read(self._woken, 4096)
-        received, self._pending = self._pending, []
+        received = self._pending  # a signal that arrives before the next line is still added to this list
+        self._pending = []
         return received

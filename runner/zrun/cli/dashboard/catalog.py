@@ -42,7 +42,9 @@ class RunCatalog:
     def find(self, job: str) -> Target:
         """Resolve an id, a unique prefix or a name. Raises NotFoundError or UsageError."""
         runs = self._runs()
-        return runs[choose(job, [(target.job, target.name) for target, _ in runs.values()])][0]
+        chosen_id = choose(job, [(target.job, target.name) for target, _ in runs.values()])
+        target, _ = runs[chosen_id]
+        return target
 
     def summaries(self, skip: int, limit: int, words: str = "") -> dict[str, Any]:
         """Return a page of the job list, newest first, without opening any journal. `words` filter it."""

@@ -141,4 +141,5 @@ class _JobQuery:
         target = await asyncio.to_thread(self._catalog.find, job)
         resource = "".join(f"/{part}" for part in parts)
         source = await asyncio.to_thread(self._catalog.query, target, resource, dict(request.query_params))
-        await (source.app if isinstance(source, ArchivedRun) else JSONResponse(source))(scope, receive, send)
+        app: ASGIApp = source.app if isinstance(source, ArchivedRun) else JSONResponse(source)
+        await app(scope, receive, send)

@@ -41,7 +41,10 @@ class Removal:
             if errors and path in _identity(self.folder):
                 continue
             try:
-                path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
+                if path.is_dir() and not path.is_symlink():
+                    path.rmdir()
+                else:
+                    path.unlink(missing_ok=True)
             except OSError as error:
                 # After an error, a folder that is not empty is no news.
                 if not errors or error.errno != errno.ENOTEMPTY:
@@ -78,7 +81,9 @@ def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
     paths = list(_walk(folder.root, spared))
-    staying = {parent for path in spared for parent in path.parents} | (set(_identity(folder)) if spared else set())
+    staying = {parent for path in spared for parent in path.parents}
+    if spared:
+        staying.update(_identity(folder))
 
     # These go last, so that commands still find a run whose deletion has failed.
     last = (*_identity(folder), folder.root)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.passthrough import Passthrough
@@ -72,6 +72,12 @@ _RESUME: Final = re.compile(r"attempt (\d+) (?:resumed|began) at ")
 _ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
+class _Stage(NamedTuple):
+    began: float
+    state: str
+    reason: str
+
+
 @dataclass(slots=True)
 class Viewer:
     """Follows one job. If `owner` is set, Ctrl-C and SIGTERM act on the job; otherwise they only end the viewer.
@@ -125,8 +131,8 @@ class Viewer:
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
-    _held: tuple[float, str, str] | None = None
-    """The stage that is not shown yet: when it began, its state and its reason."""
+    _held: _Stage | None = None
+    """The stage that is not shown yet."""
     _doubt_since: float | None = None
     """Since when the job has been RECOVERING from a fault that may as well end it, or whose line is not known yet."""
     _last_attempt: int | None = None
@@ -213,7 +219,10 @@ class Viewer:
     def _detach(self) -> int:
         job = self.target.job
         console.say(f"zrun: follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`")
-        console.put_json(self.target.status_json()) if self.as_json else console.put(job)
+        if self.as_json:
+            console.put_json(self.target.status_json())
+        else:
+            console.put(job)
         return Exit.DONE
 
     def _follow(self, signals: SignalQueue) -> int:
@@ -272,12 +281,13 @@ class Viewer:
         """Handle a signal. Return an exit code if the viewer should exit."""
         if self.task is not None and number == signal.SIGTERM:
             self.task.pass_on_term()
-        if self.task is not None and number in WARNINGS and (warning := self.task.request_for(number)):
-            self._requested_by = signal.Signals(number).name
-            self._request(warning, f"{self._requested_by}: {{}}")
-            return None
-        if self.task is not None and number in WARNINGS and (notice := self.task.describe_unhandled(number)):
-            self._print_message(notice)
+        if self.task is not None and number in WARNINGS:
+            if warning := self.task.request_for(number):
+                self._requested_by = signal.Signals(number).name
+                self._request(warning, f"{self._requested_by}: {{}}")
+                return None
+            if notice := self.task.describe_unhandled(number):
+                self._print_message(notice)
 
         hung_up = number == signal.SIGHUP and number not in self.passed_signals
         if hung_up and not self._may_detach():
@@ -414,8 +424,12 @@ class Viewer:
         state = status["state"]
         reason = status["reason"]
         self._show_missed_recoveries(status)
-        joining = state == JobState.PENDING and now < self._quiet_until
-        routine = self.streams is not None and state in _ROUTINE and status["attempt"] <= 1
+
+        is_joining = state == JobState.PENDING and now < self._quiet_until
+        # Among the ranks' own streams, an ordinary first start is not announced. The end of a suspicion is.
+        is_first_start = self.streams is not None and state in _ROUTINE and status["attempt"] <= 1
+        _, last_reason = self._last_state
+        is_routine = is_first_start and not last_reason.startswith("suspected")
         incident = last_incident(status)
         if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
             pass  # nothing is being recovered, and the verdict follows
@@ -423,7 +437,7 @@ class Viewer:
             pass
         elif state in _ROUTINE and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
-        elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
+        elif state not in FINAL and not is_joining and not is_routine:
             self._show_state(status, incident, now)
 
         for text in collect_notices(status):
@@ -459,26 +473,28 @@ class Viewer:
         if self._doubt_since is not None and now - began < SLOW_STAGE_S:
             return
 
-        before = self._last_state
+        previous_state, previous_reason = self._last_state
         self._last_state = (state, reason)
-        if before != self._last_state:
+        if state != previous_state or reason != previous_reason:
             self._held = None
-            cause = incident["headline"]
-            if before[0] == state and "made progress again" in reason and "suspected" not in before[1]:
+            if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
                 return  # the pause was never announced
+
+            cause = incident["headline"]
             rest = without_cause(reason, cause)
+            is_waiting = _WAITING in rest
             if cause and cause in reason and self._is_new_cause(incident):
-                self._print_state(state, cause if _WAITING in rest else reason, age_s=now - began)
-                self._held = (began, state, rest) if _WAITING in rest else None
+                self._print_state(state, cause if is_waiting else reason, age_s=now - began)
+                self._held = _Stage(began, state, rest) if is_waiting else None
             elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest:
                 self._print_state(state, rest)  # what the job waits for is news, however short the delay
-            elif _WAITING in rest or state == before[0] == JobState.RECOVERING or _starts_again(status):
-                self._held = (now, state, rest) if rest else None
-            elif rest or state != before[0]:
+            elif is_waiting or state == previous_state == JobState.RECOVERING or _starts_again(status):
+                self._held = _Stage(now, state, rest) if rest else None
+            elif rest or state != previous_state:
                 self._print_state(state, rest)
 
-        if self._held is not None and now - self._held[0] >= SLOW_STAGE_S:
-            self._print_state(*self._held[1:], age_s=now - self._held[0])
+        if self._held is not None and now - self._held.began >= SLOW_STAGE_S:
+            self._print_state(self._held.state, self._held.reason, age_s=now - self._held.began)
             self._held = None
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:

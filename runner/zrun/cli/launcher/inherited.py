@@ -36,16 +36,11 @@ def print_warnings(spec: Mapping[str, Any]) -> None:
     nproc = stored["nproc_per_node"]
     unfilled = check_unexpanded(stored["env"], environment)
 
-    for text in (
-        *(
-            ()
-            if stored["torchrun"]
-            else (*_check_launcher_variables(environment), *_check_world_size(environment, nodes, nproc))
-        ),
-        *_check_affinity(nproc),
-        *unfilled,
-        *check_root(environment),
-    ):
+    warnings: list[str] = []
+    if not stored["torchrun"]:
+        warnings += _check_launcher_variables(environment)
+        warnings += _check_world_size(environment, nodes, nproc)
+    for text in (*warnings, *_check_affinity(nproc), *unfilled, *check_root(environment)):
         console.say(f"zrun: {text}", "yellow")
     print_python(spec)
 

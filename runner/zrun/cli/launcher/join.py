@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
@@ -156,10 +156,10 @@ def _serve(
         SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *passed}) as signals,
         open_log(node_dir / "agent.log") as log,
     ):
-        command, folders = NodeCommand(Path(private)), (RunFolder(Path(private)), folder)
-        command.write(
-            spec, folder.root, _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
-        )
+        command = NodeCommand(Path(private))
+        folders = (RunFolder(Path(private)), folder)
+        patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
+        command.write(spec, folder.root, patience_s)
         job.publish(*folders)
         _note_state(folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
         if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
@@ -169,27 +169,20 @@ def _serve(
         if not folder.spec_json.exists():
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
-        options = ["--embedded", private, "--node", ranks.node, "--own-env", "--respawn"]
-        options += ["--label", f"{NPROC}={spec.nproc_per_node}"]
         display = Display(lines, Passthrough(layout) if layout is not None else None)
-        agent = subprocess.Popen(
-            zrun("agent", *options),
-            env=env.snapshot() | variables,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-            preexec_fn=terminate_with_parent() if slurm_job.step() else None,  # noqa: PLW1509 - one system call
-        )
+        agent = _start_agent(spec, ranks.node, private, variables, log)
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
-        received = _follow(agent, command, job, folders, display, signals, passed, find_live_job, task)
+        received = _follow(
+            agent, command, job, folders, display, signals, passed=passed, find_live_job=find_live_job, task=task
+        )
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
-    if (node_code := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
+    node_code = Exit.PREEMPTED if code is None and signal.SIGTERM in received else code
+    if node_code is not None:
         state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
         _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(node_code)}")
     if signal.SIGINT in received and code != Exit.DONE:
@@ -208,6 +201,23 @@ def _serve(
         return successor
     tail = "".join(f"\n    {format_for_display(line)}" for line in last_lines(node_dir / "agent.log", 4))
     raise UnreachableError(f"this node left {job.id} before it ended:{tail}", hint)
+
+
+def _start_agent(
+    spec: JobSpec, node: str, private: str, variables: dict[str, str], log: BinaryIO
+) -> "subprocess.Popen[bytes]":
+    """Start this node's agent, which finds the coordinator through the folder `private`."""
+    options = ["--embedded", private, "--node", node, "--own-env", "--respawn"]
+    options += ["--label", f"{NPROC}={spec.nproc_per_node}"]
+    return subprocess.Popen(
+        zrun("agent", *options),
+        env=env.snapshot() | variables,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        start_new_session=True,
+        preexec_fn=terminate_with_parent() if slurm_job.step() else None,  # noqa: PLW1509 - one system call
+    )
 
 
 def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> None:
@@ -252,7 +262,9 @@ def _follow(
 
         if time.monotonic() - checked_at >= _HEALTH_S:
             missed_checks = 0 if job.is_live() else missed_checks + 1
-            live_job = (find_live_job() if missed_checks > 1 else None) or job
+            live_job = job
+            if missed_checks > 1:
+                live_job = find_live_job() or job
             # The same job and journal have another address or token, so the agent can stay.
             if live_job != job and (live_job.id, live_job.submitted) == (job.id, job.submitted):
                 with suppress(OSError):  # the script may have deleted the folders

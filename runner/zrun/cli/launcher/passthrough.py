@@ -48,15 +48,16 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
         return Layout([0] * ranks, [0] * ranks, [True] * ranks)
 
     filters = {name: options.get(f"duplicate-{name}-filters", "") for name in NAMES.values()}
+    redirects, tee = masks
     return Layout(
-        masks[0],
-        masks[1],
-        [not shown or rank in shown for rank in range(ranks)],
-        log_dir,
-        options.get("role", "default"),
-        options.get("log-line-prefix-template") or env.get(PREFIX_VARIABLE),
-        {name: _split_filters(text) for name, text in filters.items() if text},
-        socket.gethostname(),
+        redirects=redirects,
+        tee=tee,
+        shown=[not shown or rank in shown for rank in range(ranks)],
+        log_dir=log_dir,
+        role=options.get("role", "default"),
+        prefix=options.get("log-line-prefix-template") or env.get(PREFIX_VARIABLE),
+        filters={name: _split_filters(text) for name, text in filters.items() if text},
+        hostname=socket.gethostname(),
     )
 
 
@@ -103,7 +104,10 @@ class Passthrough:
         self._identity = Proc(self._process.pid, read_start_time(self._process.pid))
         self._waker = Waker()
         env.put(env.CONSOLE, name)
-        env.put(env.LOG_DIR, layout.log_dir) if layout.log_dir else env.drop(env.LOG_DIR)
+        if layout.log_dir:
+            env.put(env.LOG_DIR, layout.log_dir)
+        else:
+            env.drop(env.LOG_DIR)
 
     @property
     def attached(self) -> bool:

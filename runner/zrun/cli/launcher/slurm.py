@@ -31,7 +31,10 @@ def follow(folders: Sequence[RunFolder], *, detach: bool, as_json: bool) -> int:
     record = slurm_record.read(folders[0])
     job = record["job"].partition("_")[0] if record else ""
     if detach:
-        console.put_json({"slurm_job": job, "job": folders[0].job}) if as_json else console.put(job)
+        if as_json:
+            console.put_json({"slurm_job": job, "job": folders[0].job})
+        else:
+            console.put(job)
         return Exit.DONE
 
     try:

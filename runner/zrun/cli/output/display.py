@@ -35,7 +35,10 @@ class Display:
 
     def say(self, text: str, style: str | None = None) -> None:
         self.progress.clear()
-        (console.say if self.streams is None else self.streams.say)(text, style)
+        if self.streams is None:
+            console.say(text, style)
+        else:
+            self.streams.say(text, style)
 
     def notice(self, text: str) -> None:
         """Show a message unless it was shown before."""

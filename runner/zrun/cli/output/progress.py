@@ -31,7 +31,8 @@ class Progress:
         if not (self._in_place and sys.stdout.isatty()):
             return False
         self._write(f"\r\x1b[K\x1b[?7l{text}\x1b[?7h")  # without wrapping, which `clear` could not undo
-        self._shown, self._bar_until = text, now + _BAR_STAYS_S
+        self._shown = text
+        self._bar_until = now + _BAR_STAYS_S
         return True
 
     def update(self, status: JobStatus, now: float) -> None:

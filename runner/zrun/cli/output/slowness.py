@@ -18,9 +18,9 @@ def finding_text(finding: FindingStatus) -> str:
 def finding_lines(finding: FindingStatus) -> list[str]:
     """Format a finding with its topic, and with its hint while it holds."""
     line = one_line(f"{finding['topic']}: {finding_text(finding)}", _LONGEST)
-    return (
-        [line, f"  hint: {one_line(finding['hint'], _LONGEST)}"] if finding["hint"] and finding["current"] else [line]
-    )
+    if finding["hint"] and finding["current"]:
+        return [line, f"  hint: {one_line(finding['hint'], _LONGEST)}"]
+    return [line]
 
 
 def format_time(time: TimeStatus) -> str:

@@ -68,7 +68,8 @@ class Story:
         if name == "incident-closed":
             return ""  # the job's state says how it ended
 
-        before, self._state = self._state, record["state"]
+        before = self._state
+        self._state = record["state"]
         reason = without_cause(record["reason"], self._cause)
         if not reason or "waiting for the workers on" in reason:
             return "" if before == self._state else self._state

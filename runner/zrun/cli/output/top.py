@@ -87,12 +87,20 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
     advancing = is_advancing(now, history["incidents"]) and not outdated
     rate = now["steps_per_s"] if advancing else None
     watched = all(attempt["watched"] for attempt in history["attempts"][-1:])
-    none = "no step yet" if watched else "steps not watched"
-    facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else none]
-    facts += [format_speed(rate)] if rate else []
-    facts += [overdue] if (overdue := describe_overdue(now)) else []
-    facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
-    facts += [f"{now['goodput']:.1%} of the time in training"] if now["goodput"] is not None else []
+    if not step:
+        facts = ["no step yet" if watched else "steps not watched"]
+    elif total:
+        facts = [f"step {step:,} of {total:,}"]
+    else:
+        facts = [f"step {step:,}"]
+    if rate:
+        facts.append(format_speed(rate))
+    if overdue := describe_overdue(now):
+        facts.append(overdue)
+    if total and rate and total > step:
+        facts.append(f"ETA {console.format_duration((total - step) / rate)}")
+    if now["goodput"] is not None:
+        facts.append(f"{now['goodput']:.1%} of the time in training")
     metrics = [(name, value) for name, value in now["metrics"].items() if advancing or name != "tokens_s"]
     facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
 
@@ -112,7 +120,12 @@ def _incidents(incidents: Sequence[IncidentSummary], width: int) -> list[Rendera
     """Render the latest incidents, newest first, with cause and cost."""
     lines: list[RenderableType] = []
     for incident in list(incidents)[::-1][:3]:
-        style = "bold yellow" if incident["suspicion"] else "bold red" if incident["open"] else "red"
+        if incident["suspicion"]:
+            style = "bold yellow"
+        elif incident["open"]:
+            style = "bold red"
+        else:
+            style = "red"
         lines.append(Text(console.one_line(f"◆ incident {incident['id']}: {incident['headline']}", width), style=style))
         outcome = without_cause(
             str(incident["resolution"] or incident["decision"] or "diagnosing"), incident["headline"]
@@ -142,14 +155,15 @@ def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
 
     shown = _by_node(cells, now["ranks"]["seats"]) if len(cells) > _MANY else cells
     named = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
-    lines += [Text(console.one_line(f"unhealthy: {named}", width), style="bold red")] if named else []
+    if named:
+        lines.append(Text(console.one_line(f"unhealthy: {named}", width), style="bold red"))
     rows = [shown[start : start + width] for start in range(0, len(shown), width)]
     worst_first = sorted(rows, key=lambda row: -max(row)) if len(rows) > max_rows else rows
     for row in worst_first[:max_rows]:
         lines.append(Text.assemble(*[(CELLS[cell][0], CELLS[cell][1]) for cell in row]))
-    return lines + (
-        [Text(f"… {len(rows) - max_rows} more lines, none worse", style="dim")] if len(rows) > max_rows else []
-    )
+    if len(rows) > max_rows:
+        lines.append(Text(f"… {len(rows) - max_rows} more lines, none worse", style="dim"))
+    return lines
 
 
 def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:

@@ -40,19 +40,16 @@ from zrun.decisions.views.schema import (
 
 LONGEST: Final = 30
 """The most lines in a verdict."""
-_WIDTH: Final = 10
-# How many of each are shown. _WRONG counts the signs that the training has gone wrong.
-"""The width of the column of labels."""
-_FINDINGS: Final = 4
-_FRAMES: Final = 4
-_REASONS: Final = 6
-_FAULTS: Final = 3
-_WRONG: Final = 2
+_LABEL_WIDTH: Final = 10
+_MAX_FINDINGS: Final = 4
+_MAX_FRAMES: Final = 4
+_MAX_REASONS: Final = 6
+_MAX_FAULTS: Final = 3
+_MAX_TRAINING_FAULTS: Final = 2
 _LAST_LINES: Final = 5
 _WRAPPED_LINES: Final = 3
 _ERROR_LINES: Final = 10
-_LONGEST: Final = 280
-"""Maximum line length."""
+_LINE_WIDTH: Final = 280
 
 _FileCheck = Callable[[str], bool]
 
@@ -74,14 +71,14 @@ def format_verdict(
     title = f"{status['job']} {status['state']}: "
     cause = _wrapped(title, reason if fatal is None else _describe(fatal))
     if fatal is not None and (error := complete_error(_describe(fatal), fatal["message"])):
-        cause = wrap_error(title, error, indent=_WIDTH + 2, width=_LONGEST, max_lines=_ERROR_LINES)
+        cause = wrap_error(title, error, indent=_LABEL_WIDTH + 2, width=_LINE_WIDTH, max_lines=_ERROR_LINES)
     decision = ""
     if fatal is not None:
         cause += _format_evidence(fatal, _find_origin(status, fatal))
         decision = without_cause(reason, fatal["headline"])
 
     rest = [
-        *_wrapped(f"  {'decided':<{_WIDTH}}", decision),
+        *_wrapped(f"  {'decided':<{_LABEL_WIDTH}}", decision),
         *_format_history(status, fatal),
         *_format_warnings(status),
         *_format_findings(status),
@@ -160,8 +157,8 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
 def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
     """Name the first and the last two different ones in one row, and count the others."""
     headlines = list(dict.fromkeys(map(_describe, faults)))
-    if len(headlines) > _FAULTS:
-        headlines = [headlines[0], *headlines[1 - _FAULTS :], f"and {len(headlines) - _FAULTS} more"]
+    if len(headlines) > _MAX_FAULTS:
+        headlines = [headlines[0], *headlines[1 - _MAX_FAULTS :], f"and {len(headlines) - _MAX_FAULTS} more"]
     return [_row(label, "; ".join(headlines))] if headlines else []
 
 
@@ -176,7 +173,7 @@ def _format_warnings(status: JobVerdict) -> list[str]:
     if replaced := samples_among(status["quarantined"]):
         lines.append(_row("replaced", f"could not be read: {', '.join(sample.label for sample in replaced)}"))
     for description in status["skipped_data"].values():
-        lines += _wrapped(f"  {'skipped':<{_WIDTH}}", description)
+        lines += _wrapped(f"  {'skipped':<{_LABEL_WIDTH}}", description)
     if skipped := [entry for entry in batches_among(status["quarantined"]) if entry not in status["skipped_data"]]:
         lines.append(_row("skipped", ", ".join(map(name_skipped, skipped))))
 
@@ -190,7 +187,7 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         course = f"{loss['value']} at step {loss['step']}" + (
             ", and not finite from then on" if loss["lasting"] else ""
         )
-        lines.append(f"  {'bad loss':<{_WIDTH}}{one_line(course)}{clean(format_way_back(status, loss))}")
+        lines.append(f"  {'bad loss':<{_LABEL_WIDTH}}{one_line(course)}{clean(format_way_back(status, loss))}")
     return [*lines, *_format_risks(status)]
 
 
@@ -198,7 +195,7 @@ def _format_risks(status: JobVerdict) -> list[str]:
     """Name what has gone wrong already, and count what may only affect a resume."""
     wrong = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
-    lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_WRONG]]
+    lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_MAX_TRAINING_FAULTS]]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(_row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]
@@ -226,7 +223,7 @@ def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[Attemp
 def _format_findings(status: JobVerdict) -> list[str]:
     """Repeat the latest findings. Those that still held at the end take precedence."""
     findings = sorted(status["findings"], key=lambda finding: finding["current"])
-    return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_FINDINGS:]]
+    return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_MAX_FINDINGS:]]
 
 
 def _format_places(
@@ -239,13 +236,13 @@ def _format_places(
     if is_deleted is not None:
         places = {label: path for label, path in places.items() if not is_deleted(path)}
         places = {"logs": run_dir} | places  # a rank that has never started has no log, but its agent does
-    lines = [f"  {label:<{_WIDTH}}{path}" for label, path in places.items()]
+    lines = [f"  {label:<{_LABEL_WIDTH}}{path}" for label, path in places.items()]
 
     if status["state"] == JobState.FAILED and status["saved"]:
         lines += _format_saved(status["saved"], status["job"])
     point = status["resume_point"]
     if point and _needs_resume_row(status["state"], point):
-        lines += _wrapped(f"  {'resume':<{_WIDTH}}", describe_resume_point(point, "the job would"))
+        lines += _wrapped(f"  {'resume':<{_LABEL_WIDTH}}", describe_resume_point(point, "the job would"))
     return lines
 
 
@@ -260,7 +257,7 @@ def _needs_resume_row(state: str, point: ResumePointStatus) -> bool:
 def _format_next(status: JobVerdict, command: str) -> list[str]:
     if status["state"] not in {JobState.FAILED, JobState.STOPPED, JobState.PREEMPTED}:
         return []
-    prefix = f"  {'next':<{_WIDTH}}"
+    prefix = f"  {'next':<{_LABEL_WIDTH}}"
     hint = status["hint"] or f"zrun resume {status['job']}"
     if command and (spelled := spell_out(hint, command)) != hint:
         return [prefix + clean(spelled)]  # whole and on one line, so that it can be copied
@@ -270,7 +267,7 @@ def _format_next(status: JobVerdict, command: str) -> list[str]:
 def _format_saved(saved: SavedStatus, job: str) -> list[str]:
     """Name a failed job's newest checkpoint, and how to get the weights out of one of zrun's."""
     by_whom = "by the script " if saved["tier"] == "script" else ""
-    lines = [f"  {'saved':<{_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]
+    lines = [f"  {'saved':<{_LABEL_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]
     if saved["tier"] == "disk":
         lines.append(_row("weights", f"zrun ckpt export {job} --model --format torch"))
     return lines
@@ -328,7 +325,7 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
         return _rows("where", incident["details"])
 
     description = _describe(incident)
-    frames = incident["frames"][-_FRAMES:]
+    frames = incident["frames"][-_MAX_FRAMES:]
     where = incident["where"]
     inside = incident["inside"] if incident["inside"] and incident["inside"] not in description else None
     lines = []
@@ -339,7 +336,7 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
 
     lines += _format_step(origin, description)
     reasons = incident["details"] if incident["description"] else incident["because"]
-    return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_REASONS]), *_format_aftermath(incident)]
+    return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_MAX_REASONS]), *_format_aftermath(incident)]
 
 
 def format_cause(incident: IncidentSummary) -> list[str]:
@@ -348,12 +345,12 @@ def format_cause(incident: IncidentSummary) -> list[str]:
         return [
             _row("because", incident["description"]),
             *_rows("where", incident["details"]),
-            *_rows("why", incident["because"][:_REASONS]),
+            *_rows("why", incident["because"][:_MAX_REASONS]),
         ]
 
     lines = [_row("because", headline(incident))]
     if error := complete_error(headline(incident), incident["message"]):
-        lines = wrap_error(_row("because", ""), error, indent=_WIDTH + 2, width=_LONGEST)
+        lines = wrap_error(_row("because", ""), error, indent=_LABEL_WIDTH + 2, width=_LINE_WIDTH)
     if incident["where"] and incident["where"] not in lines[0]:
         lines.append(_row("where", format_call(incident["where"], incident["inside"])))
 
@@ -366,8 +363,8 @@ def format_cause(incident: IncidentSummary) -> list[str]:
     if at:
         lines.append(_row("at", ", ".join(at)))
 
-    lines += _rows("stack", incident["frames"][-_FRAMES:])
-    return [*lines, *_rows("why", incident["because"][:_REASONS]), *_format_aftermath(incident)]
+    lines += _rows("stack", incident["frames"][-_MAX_FRAMES:])
+    return [*lines, *_rows("why", incident["because"][:_MAX_REASONS]), *_format_aftermath(incident)]
 
 
 def _format_aftermath(incident: IncidentSummary) -> list[str]:
@@ -508,10 +505,10 @@ def _rows(label: str, texts: list[str]) -> list[str]:
 def _wrapped(prefix: str, text: str) -> list[str]:
     """Continue a long text on further lines, because its end may hold the explanation."""
     return textwrap.wrap(
-        one_line(text, _WRAPPED_LINES * _LONGEST),
-        _LONGEST,
+        one_line(text, _WRAPPED_LINES * _LINE_WIDTH),
+        _LINE_WIDTH,
         initial_indent=prefix,
-        subsequent_indent=" " * (_WIDTH + 2),
+        subsequent_indent=" " * (_LABEL_WIDTH + 2),
         break_on_hyphens=False,
         max_lines=_WRAPPED_LINES,
         placeholder=" …",
@@ -519,4 +516,4 @@ def _wrapped(prefix: str, text: str) -> list[str]:
 
 
 def _row(label: str, text: str) -> str:
-    return f"  {label:<{_WIDTH}}{one_line(text, _LONGEST - _WIDTH - 2)}"
+    return f"  {label:<{_LABEL_WIDTH}}{one_line(text, _LINE_WIDTH - _LABEL_WIDTH - 2)}"

@@ -55,7 +55,9 @@ def is_being_written(path: Path) -> bool:
     """Whether a process on this machine has the file open for writing only, as `tee` has a log."""
     target = os.path.realpath(path)
     for process in procfs.list_or_empty(procfs.PROC):
-        for link in procfs.list_or_empty(process / "fd") if process.name.isdecimal() else ():
+        if not process.name.isdecimal():
+            continue
+        for link in procfs.list_or_empty(process / "fd"):
             with suppress(OSError):  # it has been closed meanwhile
                 # The mode of such a link shows how the file was opened.
                 if str(link.readlink()) == target and not link.lstat().st_mode & stat.S_IRUSR:

@@ -66,9 +66,9 @@ class Invocation:
 
         place = None if caller is None else [str(caller.workdir), len(caller_words)]
         return cls(
-            Identity(digest([place, *settings_of(spec, environment)]), words, variables),
-            Identity(digest([place, which_copy(spec, environment)]), caller_words),
-            frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
+            identity=Identity(digest([place, *settings_of(spec, environment)]), words, variables),
+            caller=Identity(digest([place, which_copy(spec, environment)]), caller_words),
+            dated=frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
         )
 
     @property

@@ -128,12 +128,8 @@ class Reader:
         """Return the value if a scheduler or mktemp has named a part of the path. The parts below that one count."""
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
-        if (
-            parts
-            and top.is_dir()
-            and stat.S_IMODE(top.stat().st_mode) == 0o700
-            and not self._workdir.is_relative_to(top)
-        ):
+        is_private_folder = bool(parts) and top.is_dir() and stat.S_IMODE(top.stat().st_mode) == 0o700
+        if is_private_folder and not self._workdir.is_relative_to(top):  # as `mktemp -d` makes it
             parts[0] = _TEMPORARY
         elif root == _SHARED_ROOT:
             return None

@@ -229,10 +229,14 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
     other_runs.forget_match(folder)
     folder.launches.unlink(missing_ok=True)
 
-    changed = spec != read_json(folder.spec_json)
-    interrupted = read_state(folder) not in FINAL
-    options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
-    request_resume(folder, {name: value for name, value in options.items() if value} | rollback)
+    options: dict[str, Any] = {}
+    if spec and spec != read_json(folder.spec_json):
+        options["spec"] = spec
+    if fenced:
+        options["fenced"] = fenced
+    if read_state(folder) not in FINAL:  # it was interrupted
+        options["relaunched"] = True
+    request_resume(folder, options | rollback)
 
 
 def make_starter(

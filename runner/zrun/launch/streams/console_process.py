@@ -51,7 +51,10 @@ class ConsoleProcess:
         """The writes to do, each with its size. None ends the writer."""
         self._received_bytes = self._written_bytes = 0
         self._job_pid = 0
-        self._paused = self._attached = self._ending = self._orphaned = False
+        self._paused = False
+        self._attached = False
+        self._ending = False
+        self._orphaned = False
 
     def run(self) -> int:
         writer = threading.Thread(target=self._write, name="writer", daemon=True)
@@ -60,7 +63,7 @@ class ConsoleProcess:
         self._selector.register(self._control, selectors.EVENT_READ, self._read_control)
 
         while writer.is_alive():
-            ready = self._selector.select(0 if self._ending else _TICK_S / 20 if self._paused else _TICK_S)
+            ready = self._selector.select(self._timeout_s())
             for key, _ in sorted(ready, key=lambda event: event[0].fileobj is self._control):  # output before messages
                 key.data()
             self._regulate()
@@ -71,6 +74,11 @@ class ConsoleProcess:
         writer.join()
         self._router.close()
         return int(self._router.lost_output)
+
+    def _timeout_s(self) -> float:
+        if self._ending:
+            return 0
+        return _TICK_S / 20 if self._paused else _TICK_S  # no event tells that the backlog has shrunk
 
     def _is_abandoned(self) -> bool:
         """Whether the command, the shims and the job's process have all gone."""

@@ -77,7 +77,8 @@ class Router:
         """Call when no output has come for a moment: what looked like the start of a marker was none."""
         for source, pending in self._pending.items():
             if pending.marker:
-                data, pending.marker = pending.marker, b""
+                data = pending.marker
+                pending.marker = b""
                 self._emit(source, data, final=False)
 
     def say(self, text: bytes) -> None:

@@ -51,9 +51,13 @@ class Backend:
         if self.hosts:
             return [*own_command("zrun.launch.supervisor.ssh_agents"), run_dir, *self.hosts]
 
-        arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
-        arguments += ["--node", self.node] if self.node else []
-        arguments += ["--refer", self.host, str(self.referral_port)] if self.referral_port else []
+        arguments = ["agent", "--embedded", run_dir]
+        if self.term_stops:
+            arguments.append("--own-env")
+        if self.node:
+            arguments += ["--node", self.node]
+        if self.referral_port:
+            arguments += ["--refer", self.host, str(self.referral_port)]
 
         agent = [self.program, *arguments] if self.program else zrun(*arguments)
         return [*self.agents, *agent, "--respawn"] if self.agents else agent

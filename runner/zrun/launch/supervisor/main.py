@@ -244,16 +244,13 @@ def main() -> int:
     if run_backend.is_slurm_job_file:
         slurm_job.prepare_srun()
 
+    def coordinator_command(last_port: int) -> list[str]:
+        options = ["--port", str(run_backend.port or last_port), *run_backend.coordinator_options()]
+        return zrun("coordinator", "--embedded", run_dir, *options)
+
     return Supervisor(
         folder,
-        lambda last_port: zrun(
-            "coordinator",
-            "--embedded",
-            run_dir,
-            "--port",
-            str(run_backend.port or last_port),
-            *run_backend.coordinator_options(),
-        ),
+        coordinator_command,
         lambda: run_backend.agents_command(run_dir, zrun),
         port,
         term_stops=run_backend.term_stops,

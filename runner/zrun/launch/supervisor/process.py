@@ -63,7 +63,8 @@ class Child:
             self._process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=cwd, start_new_session=True
             )
-        self.pid, self.born = self._process.pid, time.monotonic()
+        self.pid = self._process.pid
+        self.born = time.monotonic()
         self.started = read_start_time(self.pid)
 
     def adopt(self, pid: int) -> bool:
@@ -71,7 +72,9 @@ class Child:
         stat = read_stat(pid)
         if stat is None or not stat.alive:
             return False
-        self.pid, self.started, self.born = pid, stat.started, time.monotonic()
+        self.pid = pid
+        self.started = stat.started
+        self.born = time.monotonic()
         return True
 
     def died(self, code: int | None, *, short_s: float, now: float) -> None:

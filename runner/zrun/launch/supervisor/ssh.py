@@ -33,7 +33,10 @@ MAX_PARALLEL: Final = 32
 def ssh(host: str, *remote: str) -> list[str]:
     """Build an ssh command that runs `remote` under sh, regardless of the login shell."""
     program = shlex.split(env.get(env.SSH)) or ["ssh"]
-    return [*program, *OPTIONS, "--", host, *([shlex.join(["exec", "sh", "-c", " ".join(remote)])] if remote else [])]
+    command = [*program, *OPTIONS, "--", host]
+    if remote:
+        command.append(shlex.join(["exec", "sh", "-c", " ".join(remote)]))
+    return command
 
 
 def build_remote_command(*arguments: str) -> str:
@@ -86,13 +89,10 @@ def _problem(host: str, version: str) -> str:
 
     last_lines = (process.stderr.strip() or process.stdout.strip()).splitlines()[-1:]
     if process.returncode:
-        return "ssh: " * (process.returncode == 255) + (
-            last_lines[0] if last_lines else f"exit code {process.returncode}"
-        )
+        message = last_lines[0] if last_lines else f"exit code {process.returncode}"
+        return f"ssh: {message}" if process.returncode == 255 else message  # the code of ssh's own errors
 
     versions = re.findall(r"zrun (\S+)", process.stdout)[-1:]  # a login shell may print a banner before it
-    return (
-        ""
-        if versions == [version]
-        else f"has zrun {' '.join(versions) or '(unknown version)'}, but this machine has {version}"
-    )
+    if versions == [version]:
+        return ""
+    return f"has zrun {' '.join(versions) or '(unknown version)'}, but this machine has {version}"

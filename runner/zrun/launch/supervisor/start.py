@@ -59,7 +59,7 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
     run_backend = backend.read(folder)
     ends_with_task = run_backend.port and slurm_job.step()
     old_address = read_address(folder)
-    port = urlsplit(old_address).port or 0 if old_address else 0
+    port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
     folder.coordinator.unlink(missing_ok=True)
 
     offer = Offer.from_env()

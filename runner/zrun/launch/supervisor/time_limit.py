@@ -50,7 +50,10 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     if finishes or asked_left_s <= 1.5 * lead_s:
         return math.inf
 
-    return max(left_s - lead_s, min((left_s - trained_s) / 2, left_s - step_s - save_s - SLACK_S))
+    until_lead_s = left_s - lead_s
+    until_halfway_s = (left_s - trained_s) / 2
+    until_last_chance_s = left_s - step_s - save_s - SLACK_S
+    return max(until_lead_s, min(until_halfway_s, until_last_chance_s))
 
 
 class TimeLimitWatch:
@@ -70,13 +73,17 @@ class TimeLimitWatch:
         left_s = slurm_job.seconds_left()
         now = time.monotonic()
         wait_s = math.inf
-        self._end = self._end if left_s is None else now + left_s
+        if left_s is not None:
+            self._end = now + left_s
         if self._end < math.inf:
             with suppress(ZrunError):  # the coordinator is starting, or the job has ended
                 wait_s = self._save_if_due(now)
 
-        unknown = left_s is None and self._end == math.inf
-        self.due = now + max(POLL_S[0], min(wait_s, abs(self._end - now) / 10, POLL_S[1] / (5 if unknown else 1)))
+        # Look more often as the end comes nearer, and while it is unknown.
+        shortest_s, longest_s = POLL_S
+        if left_s is None and self._end == math.inf:
+            longest_s /= 5
+        self.due = now + max(shortest_s, min(wait_s, abs(self._end - now) / 10, longest_s))
 
     def _save_if_due(self, now: float) -> float:
         """Return the time until a save is due, or infinity after asking for it."""

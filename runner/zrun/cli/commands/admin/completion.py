@@ -18,5 +18,8 @@ def completion(shell: str, as_json: bool) -> int:
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     script = completion_class(cli, {}, "zrun", "_ZRUN_COMPLETE").source()
-    console.put_json({"shell": shell, "script": script}) if as_json else console.put(script)
+    if as_json:
+        console.put_json({"shell": shell, "script": script})
+    else:
+        console.put(script)
     return 0

@@ -89,7 +89,13 @@ def doctor(
     if gpu:
         return _check_gpus(job, folder, overrides, as_json=as_json)
 
-    python, workdir, disabled = (job.python or "", job.workdir, job.disable_hooks) if job else ("", "", [])
+    python = ""
+    workdir = ""
+    disabled: list[str] = []
+    if job:
+        python = job.python or ""
+        workdir = job.workdir
+        disabled = job.disable_hooks
     if only_hooks:
         if as_json:
             console.put_json({"hooks": hooks.to_json(disabled)})
@@ -107,7 +113,8 @@ def doctor(
         silent = []
 
     checks = [check for node, fact in facts.items() for check in judge_node(node, fact)]
-    checks += compare_nodes(facts) if nodes or coordinator else []
+    if nodes or coordinator:
+        checks += compare_nodes(facts)
     checks += [
         CheckResult(
             "agent", Severity.PROBLEM, "the agent did not answer in time", "check the agent's log on that node", node
@@ -138,7 +145,8 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     from zrun.doctor.gpu import check_gpus
     from zrun.doctor.gpu_runs import GpuRuns
 
-    workdir, disabled = (job.workdir, job.disable_hooks) if job else (".", [])
+    workdir = job.workdir if job else "."
+    disabled = job.disable_hooks if job else []
     scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
     checks: list[CheckResult] = []
     keep_logs = False
@@ -180,9 +188,8 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
         more = {"report": report, "report_file": file, "logs": str(scratch) if keep_logs else None}
         console.put_json(_to_json(checks, {"": facts}, runs.spec.disable_hooks) | more)
     else:
-        console.put(
-            f"\nthe logs, which are private, are in {scratch}" * keep_logs + "\nthis report is meant for sharing:\n"
-        )
+        logs_note = f"\nthe logs, which are private, are in {scratch}" if keep_logs else ""
+        console.put(f"{logs_note}\nthis report is meant for sharing:\n")
         console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
         if file:
             console.put(f"\nit is also in {FILE_NAME}")
@@ -193,7 +200,8 @@ def _make_anonymizer(job: "JobSpec | None", variables: Mapping[str, str], folder
     names = [socket.gethostname(), *(variables.get(name, "") for name in _NAME_VARIABLES)]
     with suppress(KeyError):  # a container's user may have no entry
         names.append(pwd.getpwuid(os.getuid()).pw_name)
-    secrets = [variables.get(name, "") for name in (job.secret_names if job else ())]
+    secret_names = job.secret_names if job else []
+    secrets = [variables.get(name, "") for name in secret_names]
     return Anonymizer(variables, secrets, names, [*folders, str(Path.cwd()), sys.prefix])
 
 

@@ -129,11 +129,14 @@ def agent(
     """Run an agent, which starts and monitors workers on this node until it receives SIGTERM."""
     if (join is None) == (embedded is None):
         raise UsageError("specify either --join URL (a remote coordinator) or --embedded RUN_DIR (one job)")
-    for address in join.strip(" ,").split(",") if join is not None else ():
-        parse_address(address.strip(), ("http", "https", "ws", "wss"))  # an invalid address would be retried forever
+    if join is not None:
+        for address in join.strip(" ,").split(","):  # an invalid address would be retried forever
+            parse_address(address.strip(), ("http", "https", "ws", "wss"))
 
     stdin_token = sys.stdin.readline().strip() if token_file == Path("-") else ""
-    token_path = None if stdin_token else token_file or (Path(path) if (path := env.get(env.TOKEN_FILE)) else None)
+    token_path = None
+    if not stdin_token:
+        token_path = token_file or _path_from_variable(env.TOKEN_FILE)
     if join is not None and not stdin_token and token_path is None:
         raise UsageError(
             "a token is needed to join", "give --token-file FILE; `zrun token` prints a coordinator's token"
@@ -147,7 +150,7 @@ def agent(
         _import_structlog()
         from zrun.agent.main import AgentConfig, run_agent
 
-    notice = notice_file or (Path(path) if (path := env.get(env.NOTICE_FILE)) else None)
+    notice = notice_file or _path_from_variable(env.NOTICE_FILE)
     config = AgentConfig(
         url=join,
         run_dir=embedded,
@@ -156,13 +159,18 @@ def agent(
         node=node or env.get("SLURMD_NODENAME"),
         notice_file=notice,
         labels=dict(parse_label(text) for text in labels),
-        alive_file=Path(path) if (path := env.get(env.ALIVE_FILE)) else None,
+        alive_file=_path_from_variable(env.ALIVE_FILE),
         requeue=requeue,
         own_env=own_env,
         refer=refer,
     )
     _watch_supervisor(embedded)
     return run_agent(config)
+
+
+def _path_from_variable(name: str) -> Path | None:
+    path = env.get(name)
+    return Path(path) if path else None
 
 
 def _watch_supervisor(run_dir: Path | None) -> None:

@@ -69,8 +69,10 @@ def token(
         )
         if output is not None:
             atomic_files.write_bytes(output, f"{access_token}\n".encode(), mode=0o600)
+        elif as_json:
+            console.put_json({"token": access_token})
         else:
-            console.put_json({"token": access_token}) if as_json else console.put(access_token)
+            console.put(access_token)
         return 0
 
     if output is not None:
@@ -89,7 +91,10 @@ def token(
         access_token = _derive_scoped(access_token, Scope(scope), job_id, valid)
     elif valid:
         raise UsageError("the admin token cannot expire", "use --valid with --scope viewer, agent or worker")
-    console.put_json({**source, "token": access_token}) if as_json else console.put(access_token)
+    if as_json:
+        console.put_json({**source, "token": access_token})
+    else:
+        console.put(access_token)
     return 0
 
 
@@ -111,7 +116,11 @@ def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str
 
 
 def _read_admin_token(target: Target) -> str:
-    admin_token = token_from_env() if target.coordinator else read_token(target.folder) if target.folder else ""
+    admin_token = ""
+    if target.coordinator:
+        admin_token = token_from_env()
+    elif target.folder:
+        admin_token = read_token(target.folder)
     if not admin_token:
         raise NotFoundError(f"no token is known for {target.job}")
     return admin_token

@@ -39,7 +39,10 @@ def import_(
     """
     if is_url(source) or is_url(to or ""):
         raise UsageError("import reads and writes local paths only", "download the checkpoint first")
-    mapping = dict(pair.partition("=")[::2] for pair in pairs)
+    mapping = {}
+    for pair in pairs:
+        component, _, key = pair.partition("=")
+        mapping[component] = key
     if len(mapping) < len(pairs) or not all(mapping.values()):
         raise UsageError("--map takes COMPONENT=KEY, once for each component", "for example: --map model=ema")
 

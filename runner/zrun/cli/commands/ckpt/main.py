@@ -111,11 +111,12 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
 
     if as_json:
         console.put_json(results)
-    for row in results if not as_json else ():
-        console.put(f"{row['path']}: " + ("ok" if row["ok"] else "; ".join(row["problems"])))
-        if row["omitted_bytes"]:
-            size = console.size(row["omitted_bytes"])
-            console.say(f"zrun: it omits {size} of frozen weights, which only a resume or an export can check")
+    else:
+        for row in results:
+            console.put(f"{row['path']}: " + ("ok" if row["ok"] else "; ".join(row["problems"])))
+            if row["omitted_bytes"]:
+                size = console.size(row["omitted_bytes"])
+                console.say(f"zrun: it omits {size} of frozen weights, which only a resume or an export can check")
     return Exit.DONE if all(row["ok"] for row in results) else Exit.OWN_FAILURE
 
 
@@ -178,8 +179,9 @@ def export(
         )
     if as_json:
         console.put_json({**asdict(report), "folder": str(report.folder.absolute())})
-    for file, size in report.files.items() if not as_json else ():
-        console.put(f"{report.folder / file}  {console.size(size)}")
+    else:
+        for file, size in report.files.items():
+            console.put(f"{report.folder / file}  {console.size(size)}")
 
     if report.left_out:
         console.say(f"zrun: skipped rank-local tensor shards: {', '.join(report.left_out)}")

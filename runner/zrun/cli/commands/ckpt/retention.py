@@ -35,7 +35,10 @@ def pin(step: int, where: str | None, as_json: bool) -> int:
         )
     pins.pin(directory, checkpoint, current_timestamp())
     report = {"step": step, "path": str(checkpoint.path), "pinned": True}
-    console.put_json(report) if as_json else console.put(f"pinned {checkpoint.path}")
+    if as_json:
+        console.put_json(report)
+    else:
+        console.put(f"pinned {checkpoint.path}")
     return Exit.DONE
 
 
@@ -51,7 +54,10 @@ def unpin(step: int, where: str | None, as_json: bool) -> int:
             f"step {step} is not pinned in {directory}", "`zrun ckpt ls` shows which checkpoints are pinned"
         )
     report = {"step": step, "directory": str(directory), "pinned": False}
-    console.put_json(report) if as_json else console.put(f"unpinned step {step}; the next prune may delete it")
+    if as_json:
+        console.put_json(report)
+    else:
+        console.put(f"unpinned step {step}; the next prune may delete it")
     return Exit.DONE
 
 

@@ -57,9 +57,9 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
     if where is not None and is_url(where):
         return None
     if where is not None and (Path(where).is_dir() or "/" in where):
-        root = next(
-            (r for r in (Path(where), *Path(where).absolute().parents[:2]) if (r / "spec.json").is_file()), None
-        )
+        # The path may be a run directory, its checkpoint directory or one checkpoint.
+        candidates = (Path(where), *Path(where).absolute().parents[:2])
+        root = next((path for path in candidates if (path / "spec.json").is_file()), None)
     else:
         folder = find(where).folder
         root = folder.root if folder is not None else None

@@ -62,7 +62,13 @@ def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
 
 def _format_recorded(contents: BatchContents) -> list[str]:
     """Format a batch whose samples the ranks have recorded, with what earlier attempts had in its place."""
-    usage = "skipped" if contents["skipped"] else f"step {contents['step']}" if contents["step"] else "used in no step"
+    if contents["skipped"]:
+        usage = "skipped"
+    elif contents["step"]:
+        usage = f"step {contents['step']}"
+    else:
+        usage = "used in no step"
+
     lines = [f"{usage}, attempt {contents['attempt']}"]
     if contents["samples"]:
         lines[0] += f", {len(contents['samples'])} samples, as {contents['samples_are']}"
@@ -99,7 +105,9 @@ def _format_batch(contents: BatchContents) -> list[str]:
         f"  {contents['samples_are']}: {', '.join(map(str, contents['samples']))}",
         f"  data {data['fingerprint']}, seed {data['seed']}, global batch {data['global_batch']}",
     ]
-    return lines + [f"  skipped from now on: {', '.join(data['skip'])}"] * bool(data["skip"])
+    if data["skip"]:
+        lines.append(f"  skipped from now on: {', '.join(data['skip'])}")
+    return lines
 
 
 def _replay(target: Target, batch: str, debug: bool) -> int:

@@ -30,12 +30,16 @@ def bundle(job: str | None, output: Path | None, lines: int, as_json: bool) -> i
             for name, text in files.items():
                 data = text.encode("utf-8", "replace")
                 entry = tarfile.TarInfo(f"{target.job}/{name}")
-                entry.size, entry.mtime = len(data), int(time.time())
+                entry.size = len(data)
+                entry.mtime = int(time.time())
                 archive.addfile(entry, io.BytesIO(data))
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror}", "choose another file with --output") from error
 
-    console.put_json({"path": str(path), "files": [*files]}) if as_json else console.put(str(path))
+    if as_json:
+        console.put_json({"path": str(path), "files": [*files]})
+    else:
+        console.put(str(path))
     console.say(
         f"zrun: {len(files)} files. They show paths, host names and your script's output; look before you share"
     )

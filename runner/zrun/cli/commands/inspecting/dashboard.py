@@ -26,7 +26,10 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
     """
 
     def print_url(address: str, page: str) -> None:
-        console.put_json({"address": address, "page": page}) if as_json else console.put(page)
+        if as_json:
+            console.put_json({"address": address, "page": page})
+        else:
+            console.put(page)
         for line in tunnel_advice(address):
             console.say(f"zrun: {line}")
 

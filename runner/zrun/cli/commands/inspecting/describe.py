@@ -36,8 +36,9 @@ def describe(target: Target, as_json: bool) -> int:
         console.put(
             "\ncheckpoints\n" + "\n".join(f"  {_checkpoint(checkpoint)}" for checkpoint in status["checkpoints"])
         )
-    for section in _describe_attributes(attributes) if attributes else ():
-        console.put(section)
+    if attributes:
+        for section in _describe_attributes(attributes):
+            console.put(section)
 
     if comparison:
         from zrun.plan.launch_check import format_comparison
@@ -73,7 +74,8 @@ def _describe_attributes(record: dict[str, Any]) -> list[str]:
     ):
         groups: dict[tuple[str, str], list[str]] = {}
         for path, reason in reasons.items():
-            groups.setdefault((re.sub(r"(?<=[.\[])\d+(?=[.\]])", "*", path), reason), []).append(path)
+            pattern = re.sub(r"(?<=[.\[])\d+(?=[.\]])", "*", path)  # layers.3.scale becomes layers.*.scale
+            groups.setdefault((pattern, reason), []).append(path)
 
         lines = []
         for (pattern, reason), paths in groups.items():

@@ -22,7 +22,13 @@ _LONGEST = 2000
 @click.option("--all", "internal", is_flag=True, help="Include zrun's internal records, as --json always does.")
 def events(target: Target, follow: bool, tail: int, internal: bool, as_json: bool) -> int:
     """Show what happened to JOB: its states, incidents, decisions and checkpoints."""
-    convert: Callable[[dict[str, Any]], Any] = dict if as_json else format_record if internal else _story_formatter()
+    convert: Callable[[dict[str, Any]], Any]
+    if as_json:
+        convert = dict
+    elif internal:
+        convert = format_record
+    else:
+        convert = _story_formatter()
     put = console.put_json_line if as_json else console.put_line
 
     def show(records: Iterable[dict[str, Any]], last: int = 0) -> None:

@@ -20,7 +20,8 @@ from zrun.decisions.views.schema import IncidentSummary
 def incidents(job: str | None, number: int | None, coordinator: str | None, as_json: bool) -> int:
     """List the incidents of JOB, or show incident NUMBER with its evidence."""
     if job is not None and number is None and job.isdecimal():
-        number, job = int(job), None  # `zrun incidents 2` refers to the newest job
+        number = int(job)  # `zrun incidents 2` refers to the newest job
+        job = None
     target = find(job, coordinator) if as_json else find_training(job, coordinator)
     if "incidents" not in (status := target.status_json()):  # this node has only its own part of the run directory
         raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")

@@ -130,6 +130,7 @@ def _row(job: str, name: str, status: StatusView, folder: str, started: float | 
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
     last = last_attempt(status)
     spec = read_spec(RunFolder(Path(folder)) if folder else None)
+
     return {
         "job": job,
         "name": name,

@@ -47,7 +47,10 @@ def metrics(
     try:
         attempts = {attempt} if attempt else set()
         _check_known({"metric": {*names}, "rank": {*ranks}, "attempt": attempts}, read_records(files))
-        _write_json_lines(select()) if as_json or kind == "jsonl" else _write_csv(select)
+        if as_json or kind == "jsonl":
+            _write_json_lines(select())
+        else:
+            _write_csv(select)
     except BrokenPipeError:
         raise
     except OSError as error:

@@ -64,7 +64,8 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
         except UnreachableError as error:
             raise UnreachableError(f"{target.job} ended before the profile did", "see `zrun status`") from error
 
-        since = since if profile.state == previous_state else time.monotonic()
+        if profile.state != previous_state:
+            since = time.monotonic()
         waited_s = time.monotonic() - since
         if waited_s > (_FIRST_REPLY_S if profile.state == "asked" else _NEXT_REPLY_S):
             hint = "it may have restarted, or be of an older release of zrun"

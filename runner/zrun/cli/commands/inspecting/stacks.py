@@ -31,8 +31,10 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
         ending = failing or status["state"] == JobState.RECOVERING
         all_groups = _incident_stacks(client, target.job, status) if ending else []
         expected = sum(len(node["ranks"]) for node in status["nodes"])
-        all_groups = all_groups or _collect_stacks(client, target.job, expected)
-        all_groups = all_groups or _incident_stacks(client, target.job, target.status(), since=status)
+        if not all_groups:
+            all_groups = _collect_stacks(client, target.job, expected)
+        if not all_groups:  # a fault may have ended the attempt in the meantime
+            all_groups = _incident_stacks(client, target.job, target.status(), since=status)
 
     groups = filter_ranks(all_groups, chosen)
     if as_json:
@@ -41,9 +43,10 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
         raise ZrunError(
             f"no rank of {target.job} returned a stack trace within {_TIMEOUT_S:.0f} s", "see `zrun status`"
         )
-    for group in groups if not as_json else ():
-        console.put(f"rank {', '.join(map(str, group['ranks']))}:")
-        console.put("\n".join(f"    {console.clean(row)}" for row in str(group["stack"]).splitlines()) + "\n")
+    else:
+        for group in groups:
+            console.put(f"rank {', '.join(map(str, group['ranks']))}:")
+            console.put("\n".join(f"    {console.clean(row)}" for row in str(group["stack"]).splitlines()) + "\n")
     return 0
 
 
@@ -61,7 +64,9 @@ def _refuse_if_over(target: Target) -> None:
 def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStatus | None = None) -> list[StackGroup]:
     """Return the stacks taken before the ranks were killed, if an incident ended the attempt that `since` showed."""
     before = since or status
-    attempt = before["attempt"] - (before["state"] == JobState.STARTING)
+    attempt = before["attempt"]
+    if before["state"] == JobState.STARTING:  # the incident that caused this start counts too
+        attempt -= 1
     incident = last_incident(status)
     if not status["incidents"] or incident["attempt"] < attempt:
         return []

@@ -46,9 +46,13 @@ def status(target: Target, watch: bool, as_json: bool) -> int:
     while True:
         status_json = without_deleted(target.status_json(), target.folder)
         if as_json:
-            console.put_json_line(status_json) if watch else console.put_json(status_json)
+            if watch:
+                console.put_json_line(status_json)
+            else:
+                console.put_json(status_json)
         else:
-            (console.put_line if watch else console.put)("\n".join(describe_status(decode_status(status_json))))
+            put = console.put_line if watch else console.put
+            put("\n".join(describe_status(decode_status(status_json))))
         if not watch:
             return 0
         time.sleep(2.0)

@@ -173,13 +173,14 @@ def _bar() -> Iterator[Callable[[str, int], None]]:
 
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("step {task.completed}"), TimeElapsedColumn())
     tasks: dict[str, TaskID] = {}
-    most = [0]
+    highest_step = 0
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
 
         def on_step(name: str, step: int) -> None:
+            nonlocal highest_step
             if name not in tasks:  # the total is known only after the first run
-                tasks[name] = progress.add_task(name, total=most[0] or None)
-            most[0] = max(most[0], step)
+                tasks[name] = progress.add_task(name, total=highest_step or None)
+            highest_step = max(highest_step, step)
             progress.update(tasks[name], completed=step)
 
         yield on_step

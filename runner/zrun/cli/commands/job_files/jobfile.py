@@ -82,10 +82,11 @@ class _WithCommand(click.Command):
             if word.partition("=")[0] in ("--name", "--run", "--json", "--help", "-h"):
                 index += 2 if word in ("--name", "--run") else 1
             elif not has_file and _is_job_file(word, args[index + 1 :]):
-                index = index + 1
+                index += 1
                 has_file = True
             else:
-                args = [*args[:index], "--run", shlex.join(args[index + (word == "--") :])]
+                start = index + 1 if word == "--" else index
+                args = [*args[:index], "--run", shlex.join(args[start:])]
                 break
         return super().parse_args(ctx, args)
 
@@ -129,7 +130,7 @@ def init(file: Path, name: str | None, script: str, as_json: bool) -> int:
 @json_option
 def schema(as_json: bool) -> int:  # noqa: ARG001 - a schema is JSON already
     """Print the JSON schema of the job file, with every default."""
-    from zrun.spec.schema import schema as made
+    from zrun.spec.schema import schema as build_schema
 
-    console.put_json(made())
+    console.put_json(build_schema())
     return 0

@@ -54,6 +54,7 @@ def measure_nodes(spec: JobSpec, runs_dir: Path, address: str) -> Measurement:
         }
         job = str(client.submit(body)["job"])
         console.say(f"zrun: {job}: timing collectives across {spec.nodes_max} node(s), about half a minute")
+
         try:
             links = _wait_for_measurements(client, job)
         finally:
@@ -220,7 +221,13 @@ def _measure_wraps(inputs: Plan, context: ModelContext) -> dict[str, Any]:
     ranks = _local_ranks(inputs)
     console.say(f"zrun: timing each wrapping policy for {inputs.model} on {ranks} local ranks")
     return benchmarks.measure_wraps(
-        inputs.model, inputs.loss, inputs.micro_batch or 1, ranks, context.python, context.workdir, context.env
+        inputs.model,
+        inputs.loss,
+        micro_batch=inputs.micro_batch or 1,
+        ranks=ranks,
+        python=context.python,
+        workdir=context.workdir,
+        env=context.env,
     )
 
 

@@ -43,9 +43,10 @@ def render(
     rendering = render_job(target, file, variables, overrides, options, env_files)
     for hint in rendering.hints:
         console.say(f"zrun: {hint}", "yellow")
-    console.put_json({"target": target, "text": rendering.text}) if as_json else console.put(
-        rendering.text.rstrip("\n")
-    )
+    if as_json:
+        console.put_json({"target": target, "text": rendering.text})
+    else:
+        console.put(rendering.text.rstrip("\n"))
     return Exit.DONE
 
 

@@ -49,7 +49,10 @@ def save(target: Target, timeout: str | None, as_json: bool) -> int:
     limit_s = parse_duration(timeout) if timeout else None
     job = Job(target)
     step = job.save(limit_s)
-    console.put_json({"job": job.id, "step": step}) if as_json else console.say(f"zrun: {job.id} saved step {step}")
+    if as_json:
+        console.put_json({"job": job.id, "step": step})
+    else:
+        console.say(f"zrun: {job.id} saved step {step}")
     return 0
 
 

@@ -122,7 +122,9 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
     elif program.is_file():
         with program.open("rb") as file:
             can_execute = os.access(program, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
-        words = [*([] if can_execute else ["bash"]), str(program) if "/" in words[0] else f"./{program}", *words[1:]]
+        interpreter = [] if can_execute else ["bash"]
+        path = str(program) if "/" in words[0] else f"./{program}"
+        words = [*interpreter, path, *words[1:]]
 
     try:
         return subprocess.Popen(words, env=variables, close_fds=False)

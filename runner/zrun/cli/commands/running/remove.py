@@ -65,15 +65,20 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     known = _known_runs()
     old = [run for run in known if _ended_at(run) <= latest and _state(run) in states]
 
-    while obstacles := {
-        run: obstacle for run in old if (obstacle := find_obstacle(run, [other for other in known if other not in old]))
-    }:
+    # A run that is kept may use the checkpoints of another old one, so repeat until nothing changes.
+    while obstacles := _find_obstacles(old, known):
         for run, obstacle in obstacles.items():
             console.say(f"zrun: keeping {run.job}: {obstacle}")
             old.remove(run)
 
     others = [run for run in known if run not in old]
     return _remove(old, others, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+
+
+def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFolder, str]:
+    """Map each of the `old` runs that must not be deleted to the reason."""
+    others = [run for run in known if run not in old]
+    return {run: obstacle for run in old if (obstacle := find_obstacle(run, others))}
 
 
 def _known_runs() -> list[RunFolder]:
@@ -138,7 +143,8 @@ def _show(rows: list[dict[str, Any]], *, as_json: bool) -> None:
         console.say("zrun: no run to delete")
         return
     cells = [[row["job"], row["state"], console.size(row["bytes"]), row["dir"]] for row in rows]
-    (console.say if as_json else console.put)(console.table(["job", "state", "size", "directory"], cells))
+    show = console.say if as_json else console.put
+    show(console.table(["job", "state", "size", "directory"], cells))
     for kept in (kept for row in rows for kept in row["kept"]):
         console.say(f"zrun: keeping {kept['path']}: {kept['reason']}")
     for row in rows:

@@ -68,8 +68,9 @@ def resume(
     """
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
-    for name in from_files.keys() & set(_secrets_in(target)) if from_files else ():
-        env.put(name, from_files[name])
+    if from_files:
+        for name in from_files.keys() & set(_secrets_in(target)):
+            env.put(name, from_files[name])
 
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
@@ -79,10 +80,7 @@ def resume(
             client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
 
-    typed_options = [
-        *(("step", step), ("skip-batches", skip_batches)),
-        *(("allow-changed", key) for key in allow_changed),
-    ]
+    typed_options = [("step", step), ("skip-batches", skip_batches), *(("allow-changed", key) for key in allow_changed)]
     repeated_flags = "".join(
         f" --{name} {shlex.quote(str(value))}" for name, value in typed_options if value is not None
     )
@@ -200,12 +198,11 @@ def _resume_embedded(
     if state == JobState.SUCCEEDED and not rollback:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
     if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
-        raise UsageError(
-            f"{target.job} is live ({state})",
-            f"stop it first, with `zrun stop {target.job}`"
-            if rollback
-            else f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`",
-        )
+        if rollback:
+            hint = f"stop it first, with `zrun stop {target.job}`"
+        else:
+            hint = f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`"
+        raise UsageError(f"{target.job} is live ({state})", hint)
 
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow

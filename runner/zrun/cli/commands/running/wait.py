@@ -25,5 +25,8 @@ def wait(target: Target, timeout: str | None, as_json: bool) -> int:
         if as_json:
             console.put_json(error.status.raw if error.status else {"live": False})
         raise
-    console.put_json(status.raw) if as_json else console.say(f"zrun: {job.id} {status.state}: {status.reason}")
+    if as_json:
+        console.put_json(status.raw)
+    else:
+        console.say(f"zrun: {job.id} {status.state}: {status.reason}")
     return final_code(decode_status(status.raw))
