@@ -70,7 +70,7 @@ def find_gap(handle: int, size: int) -> Gap:
         if not block:
             break
         key_start = block.find(_KEY)
-        if key_start < 0:
+        if not 0 <= key_start < _BLOCK:  # a marker that begins in the overlap is whole only in the next block
             at += _BLOCK
             continue
 
