@@ -132,6 +132,19 @@ def test_files_that_predate_the_job_or_are_in_use_are_kept(tmp_path: Path) -> No
     assert len(Leftovers(tmp_path, 0.0, seen, _nothing).sweep()[0]) == 1
 
 
+def test_a_file_may_vanish_during_the_sweep(tmp_path, monkeypatch):
+    path = tmp_path / f"torch_{os.getpid()}_17_0"
+    path.write_text("x")
+
+    def find_in_use(*_):
+        path.unlink()
+        return set()
+
+    monkeypatch.setattr(kernel_tables, "find_in_use", find_in_use)
+    removed, left = Leftovers(tmp_path, 0.0, {os.getpid(): _started()}, _nothing).sweep()
+    assert (len(removed), left) == (1, [])
+
+
 def test_a_socket_is_identified_by_its_directory(tmp_path: Path) -> None:
     place = tmp_path / "pymp-abc"
     place.mkdir()

@@ -172,7 +172,8 @@ def _key(path: Path) -> Key | None:
 
 
 def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
-    with contextlib.suppress(OSError):
+    size = 0
+    with contextlib.suppress(OSError):  # its owner may have removed it during the search for its users
         size = path.lstat().st_size
     if path.is_dir():
         shutil.rmtree(path, ignore_errors=True)
