@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client.registry import state_folder
-from zrun.client.stored import read_spec, read_state, read_verdict
+from zrun.client.stored import read_spec, read_verdict
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
@@ -104,9 +104,12 @@ def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
 
 
 def was_killed_by_slurm(folder: RunFolder) -> bool:
-    """Whether the run is unfinished, and Slurm has ended the allocation of its last launch or requeued it."""
+    """Whether Slurm has ended the allocation of the run's last launch, or requeued it.
+
+    That matters after a verdict too. A node that was lost just before it would otherwise keep its place in the job.
+    """
     last_job = read_slurm_job(folder)
-    if last_job is None or read_state(folder) in FINAL:
+    if last_job is None:
         return False
     enclosing = slurm_job.from_env()
     requeued = enclosing is not None and enclosing.requeued_since(last_job)
