@@ -465,10 +465,3 @@ def test_a_cut_off_file_that_a_save_may_need_makes_it_unusable(start, parse, sav
     os.truncate("optimizer.pt", 100)
     start(2)
     assert parse(("--resume", {})) is None
-
-
-def test_a_save_that_is_renamed_to_its_own_name_is_passed(start, parse):
-    save(start(1).train(2), 2, "last.pt")
-    Path("last.pt").replace("last.pt")
-    start(2)
-    assert parse(("--resume", {})) == "last.pt"

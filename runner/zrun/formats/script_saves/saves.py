@@ -156,11 +156,11 @@ class _Replay:
 
     def _move(self, entry: Entry, current: SaveId) -> None:
         source = Path(entry["path"])
-        target = Path(entry["target"])
         owner = self._owners.get(source)
-        if owner is None or source == target:
+        if owner is None:
             return
 
+        target = Path(entry["target"])
         self._release(target, by=self.saves.get(current))
         self._owners[target] = self._owners.pop(source)
         owner.files[target] = owner.files.pop(source)
