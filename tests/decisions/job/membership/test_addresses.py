@@ -20,6 +20,11 @@ def test_the_agent_beside_the_coordinator_is_reached_where_the_others_are() -> N
     assert choose_addresses([routed, node("b", "10.0.0.2")], "auto")["c"] == "10.9.0.1"
 
 
+def test_the_others_may_have_host_names() -> None:
+    first = node("a", "127.0.0.1", lo="127.0.0.1/8", eth0="10.0.0.1/24")
+    assert choose_addresses([first, node("b", "gpu02")], "auto") == {"a": "10.0.0.1", "b": "gpu02"}
+
+
 def test_a_named_interface_wins() -> None:
     two = [node("a", "10.0.0.1", ib0="10.1.0.1/24"), node("b", "10.0.0.2", ib0="fd00::2/64")]
     assert choose_addresses(two, "ib0") == {"a": "10.1.0.1", "b": "fd00::2"}

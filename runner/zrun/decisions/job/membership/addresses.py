@@ -4,7 +4,7 @@ An agent on the coordinator's host may have joined over loopback, where other no
 """
 
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_address, ip_interface
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 
 from zrun.decisions.job.state import Member
 
@@ -53,12 +53,17 @@ def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
 def _find_shared_address(networks: Mapping[str, str], others: Sequence[str]) -> str:
     """Return an address on one of the other nodes' networks, or else any address except loopback."""
     interfaces = [ip_interface(address) for address in networks.values()]
-    candidates = [
-        interface for interface in interfaces if any(ip_address(other) in interface.network for other in others)
-    ]
+    candidates = [interface for interface in interfaces if any(_is_on(interface, other) for other in others)]
     if not candidates:
         candidates = [interface for interface in interfaces if not interface.ip.is_loopback]
     return str(candidates[0].ip) if candidates else ""
+
+
+def _is_on(interface: IPv4Interface | IPv6Interface, address: str) -> bool:
+    try:
+        return ip_address(address) in interface.network
+    except ValueError:
+        return False  # a host name does not show its network
 
 
 def _interface_address(networks: Mapping[str, str], interface: str) -> str:
