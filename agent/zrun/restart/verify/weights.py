@@ -95,11 +95,15 @@ class Weights:
         return parameters, live_digest, comparison
 
     def _only_replicated(self, differences: _Differences, parameters: Tensors) -> _Differences:
-        """Keep the parameters that DDP keeps equal on all ranks. Another rank's reference says nothing of the rest."""
+        """Keep only the replicated parameters, because another rank's reference says nothing of the rest."""
+        replicated_ids = self._replicated()
+        return {key: live_key for key, live_key in differences.items() if id(parameters[live_key]) in replicated_ids}
+
+    def _replicated(self) -> set[int]:
+        """Return the ids of the parameters that DDP keeps equal on all ranks."""
         model = self.model
         models = live_objects.models() if model is None else [model]
-        replicated_ids = {id(index.parameters[name]) for index in map(_index, models) for name in index.synced}
-        return {key: live_key for key, live_key in differences.items() if id(parameters[live_key]) in replicated_ids}
+        return {id(index.parameters[name]) for index in map(_index, models) for name in index.synced}
 
     def is_own(self, reference: Reference) -> bool:
         """Whether this rank has recorded the reference, in a job of the same size."""
