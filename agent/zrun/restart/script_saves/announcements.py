@@ -20,8 +20,8 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
-from zrun.restart.script_saves.earlier_output.origin import OriginFinder
 from zrun.restart.script_saves.extra_saves import extra_saves_of
+from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
