@@ -40,11 +40,13 @@ class ArchivedRun:
         cluster = _replay(job, folder, log)
         if job not in cluster.jobs:
             raise NotFoundError(f"{folder.journal} has no record of {job}", f"see {folder.supervisor_log}")
+
         self._record = record = cluster.jobs[job]
         record.folder = record.run_files.folder = folder  # the directory may have been moved
         record.series = record.views.series = Series(folder, cluster.file_writer)
         record.views.restore_from_verdict(record.run_files.read_verdict())
         cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
+
         self._feed = DashboardFeed(cluster)
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)
         errors.install(self.app)
@@ -74,10 +76,10 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 with suppress(FileNotFoundError):
                     shutil.copyfile(path, Path(temporary, path.name))
             with closing(Journal(RunFolder(Path(temporary)).journal)) as journal, closing(_NullWriter(log)) as writer:
-                frozen = MachineClock(monotonic=lambda: 0.0)
-                cluster = Cluster(journal, writer, frozen, SilenceClock(), log)
+                frozen_clock = MachineClock(monotonic=lambda: 0.0)
+                cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
                 rebuild(cluster, journal)
-                frozen.restart(journal.last_at)
+                frozen_clock.restart(journal.last_at)
                 if not cluster.jobs and folder.slurm_job.exists():  # the run waits for its first allocation
                     submitted = Submitted(job, read_spec(folder)[1], str(folder.root), policy=CURRENT_POLICY)
                     cluster.replay(Entry(1, job, 0.0, format_timestamp(folder.spec_json.stat().st_mtime), submitted))

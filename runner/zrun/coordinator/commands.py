@@ -59,17 +59,19 @@ class Commands:
             raise ConflictError(f"{job.id} is {job.state.state}: {job.state.reason}", f"zrun resume {job.id}")
         if not job.state.over and what == "resume":
             raise ConflictError(f"{job.id} is {job.state.state}", f"use `zrun restart {job.id}` to start a new attempt")
+
         _check_encodable(options or {})
         spec = _parse_spec(options["spec"]) if options and "spec" in options else job.spec
         if what == "resume":
-            given = _validate_secrets(secrets or {}, spec)
-            _require_secrets(spec, {**job.environment.secrets, **given})
-            job.take_secrets(given)
+            new_secrets = _validate_secrets(secrets or {}, spec)
+            _require_secrets(spec, {**job.environment.secrets, **new_secrets})
+            job.take_secrets(new_secrets)
         if options and "spec" in options and spec.secrets:
             options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
-        n = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
-        await self.cluster.until_committed(n)
-        return n
+
+        event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
+        await self.cluster.until_committed(event_number)
+        return event_number
 
     async def _supply_secrets(self, job: JobRecord, secrets: Mapping[str, str]) -> int:
         """Forward secrets that were lost in a coordinator restart to a live job's agents."""
@@ -90,29 +92,32 @@ class Commands:
                 f"the coordinator cannot journal new jobs: {self.cluster.pipeline.trouble}",
                 "free disk space in the journal's directory",
             )
+
         _check_encodable([fields, run_dir])
         spec = hide_secrets(_parse_spec(fields), secrets)
         _check_variables(env)
         _check_variables(secrets)
         _require_secrets(spec, secrets)
+
         folder = _checked_folder(run_dir)
         job = str(folder.job)
         if job in self.cluster.jobs:
             raise ConflictError(f"{job} was already submitted", f"zrun status {job}")
+
         await asyncio.to_thread(_write_folder, folder, spec)
         self.cluster.environments.register(job, hide_variables(env, select_secrets(spec, secrets)), secrets)
         await asyncio.to_thread(self.cluster.environments.save_env, job, folder.root)
-        n = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
-        await self.cluster.until_committed(n)
+        event_number = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
+        await self.cluster.until_committed(event_number)
         return self.cluster.jobs[job]
 
 
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:
     """Journal a submission, run the scheduler and return the event number."""
     event = msgspec.structs.replace(submitted, shared=cluster.scheduler.counted, policy=CURRENT_POLICY)
-    n = cluster.emit(submitted.job, event)
+    event_number = cluster.emit(submitted.job, event)
     cluster.schedule()
-    return n
+    return event_number
 
 
 def send_command(cluster: Cluster, job: JobRecord, event: Command) -> int:
@@ -120,10 +125,10 @@ def send_command(cluster: Cluster, job: JobRecord, event: Command) -> int:
     resuming = event.what == "resume" and job.state.over
     if resuming:
         cluster.revoke_all_nodes(job)
-    n = cluster.emit(job.id, event)
+    event_number = cluster.emit(job.id, event)
     if resuming:
         cluster.schedule()
-    return n
+    return event_number
 
 
 def _check_encodable(value: Any) -> None:
@@ -141,8 +146,8 @@ def _parse_spec(value: Any) -> JobSpec:
         raise UsageError(f"invalid job spec: {error}", "submit it with `zrun launch FILE`") from error
 
 
-def _check_variables(given: Mapping[str, str]) -> None:
-    for name, value in given.items():
+def _check_variables(variables: Mapping[str, str]) -> None:
+    for name, value in variables.items():
         if not _ENV_NAME.fullmatch(name) or "\0" in value:
             raise UsageError(f"invalid environment variable {name!r}")
 

@@ -29,15 +29,17 @@ RESUME_FILE = "resume.json"
 def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     """Register our environment, minus launcher variables and secrets, as the job's. Call before the replay."""
     spec, _ = read_spec(folder)
-    given = env.snapshot()
-    inherited, dropped = (env.without_own(given), []) if spec.torchrun else env.without_launchers(given)
-    secrets = {name: given[name] for name in spec.secret_names if name in given}
-    missing = [name for name in spec.secret_names if name not in given]
+    variables = env.snapshot()
+    inherited, dropped = (env.without_own(variables), []) if spec.torchrun else env.without_launchers(variables)
+    secrets = {name: variables[name] for name in spec.secret_names if name in variables}
+    missing = [name for name in spec.secret_names if name not in variables]
     if missing:
         cluster.log.warning("secrets missing", why=", ".join(missing), job=folder.job)
     if dropped:
         cluster.log.info("launcher variables removed from the job environment", why=", ".join(dropped))
-    cluster.environments.register(folder.job, {k: v for k, v in inherited.items() if k not in secrets}, secrets)
+    cluster.environments.register(
+        folder.job, {name: value for name, value in inherited.items() if name not in secrets}, secrets
+    )
 
 
 def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool = False) -> int:
@@ -45,19 +47,22 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
 
     `just_finished` means that the job's end was discovered only now, after the launch asked to continue it.
     """
-    n = cluster.pipeline.last_n if just_finished else cluster.pipeline.committed_n
+    event_number = cluster.pipeline.last_n if just_finished else cluster.pipeline.committed_n
     path = folder.root / RESUME_FILE
     if not cluster.jobs:
-        _, value = read_spec(folder)
-        n = submit_job(cluster, Submitted(folder.job, value, str(folder.root), bool(read_json(path).get("fresh"))))
+        _, spec_fields = read_spec(folder)
+        event_number = submit_job(
+            cluster, Submitted(folder.job, spec_fields, str(folder.root), bool(read_json(path).get("fresh")))
+        )
+
     if not path.exists():
-        return n
+        return event_number
     job = next(iter(cluster.jobs.values()))
     options = read_json(path)
     changed = "spec" in options and read_spec(folder, options["spec"])[0] != job.spec
     for command in launch_commands(job.state, options, changed=changed, just_finished=just_finished):
-        n = cluster.emit(job.id, command)
-    return n
+        event_number = cluster.emit(job.id, command)
+    return event_number
 
 
 def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_finished: bool) -> Iterator[Command]:
@@ -73,8 +78,9 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
         yield Command("relaunched", who="launch")
     if fenced_by:
         yield Command("fenced", who=fenced_by)
-    done = job.state is JobState.SUCCEEDED and (relaunched or just_finished) and not options.get("resume")
-    if "step" in options or (job.over and not done) or changed:
+
+    stays_finished = job.state is JobState.SUCCEEDED and (relaunched or just_finished) and not options.get("resume")
+    if "step" in options or (job.over and not stays_finished) or changed:
         yield Command("resume", who="launch", options=options)
 
 
@@ -111,16 +117,19 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     over_at_start = not cluster.live
     while not (cluster.jobs and all(job.state.over for job in cluster.jobs.values())):  # noqa: ASYNC110
         await asyncio.sleep(_TRAINING_POLL_S)
+
     job = next(iter(cluster.jobs.values()))
     await cluster.until_committed(cluster.pipeline.last_n)
     cluster.write_queue.finish()
     job.run_files.write_verdict()
     await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)
+
     if over_at_start and (attempt := job.state.current) is not None:  # its agents may still be waiting to be released
         await _wait_until(
             RELEASE_S, lambda: sum(link.reports > 0 for link in cluster.links.values()) >= len(attempt.nodes)
         )
     await _wait_until(RELEASE_S, lambda: cluster.book.released(job.id) or not cluster.links)
+
     code = int(exit_code_of(job.state.state, timed_out=job.state.timed_out))
     for link in list(cluster.links.values()):
         link.send(Leave(f"{job.id} is {job.state.state}", code))
@@ -130,6 +139,7 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
             why=f"still connected {LEAVE_S:.0f} s after the shutdown request",
             nodes=sorted(cluster.links),
         )
+
     await asyncio.sleep(linger_s)  # meanwhile, sweeps retry writes that failed on a full disk
     job.run_files.retry_failed_writes()
     job.run_files.write_verdict()

@@ -1,4 +1,8 @@
-"""A follower waits for leadership and refers clients to the leader. The journal is read only after takeover."""
+"""Lets a second coordinator stand by, for when the first one fails.
+
+Of the coordinators that share a PostgreSQL journal, only the *leader* serves. A *follower* keeps trying to become the
+leader, and meanwhile refers clients and agents to it. It reads the journal only after it has taken over.
+"""
 
 import asyncio
 import signal
@@ -27,6 +31,7 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, signalled.set)
     listener.install_signal_handlers(loop)
+
     auth = AuthMiddleware(
         _create_referral_app(lambda: store.leader.address),
         listener.keys,
@@ -37,6 +42,7 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
     auth.accepts_agent_token = lambda token: (
         token.startswith(JOIN_PREFIX) or (token.startswith(NODE_PREFIX) and listener.keys.is_signed(token))
     )
+
     server = listener.server(auth)
     serving = asyncio.create_task(server.serve_until_stopped())
     try:
@@ -49,7 +55,7 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
 async def _wait_for_the_lead(
     store: PostgresStore, listener: Listener, log: FilteringBoundLogger, signalled: asyncio.Event
 ) -> bool:
-    logged = ""
+    last_logged_text = ""
     while not signalled.is_set():
         try:
             if await asyncio.to_thread(store.try_to_lead):
@@ -60,9 +66,11 @@ async def _wait_for_the_lead(
                 text += " and uses a different token: copy its `token` file here, or agents will be rejected"
         except sa.exc.SQLAlchemyError as error:
             text = f"the journal database is unreachable: {getattr(error, 'orig', error)}"
-        if text != logged:
-            logged = text
+
+        if text != last_logged_text:
+            last_logged_text = text
             log.info("waiting for leadership", why=text)
+
         try:
             await asyncio.wait_for(signalled.wait(), POLL_S)
         except TimeoutError:

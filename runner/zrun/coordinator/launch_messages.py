@@ -31,7 +31,10 @@ def notifying_job(job: JobRecord) -> str:
 
 
 class LaunchMessages:
-    """Both ends of the file. A restarted coordinator appends its messages again, and the sender knows them by key."""
+    """Appends to that file for a launch, and reads it for the outer job.
+
+    A restarted coordinator appends its messages again. The sender recognizes the repeats by their keys.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

@@ -20,7 +20,10 @@ _STALLED: Final = "its storage does not answer"
 
 
 class _Alarm:
-    """Wakes the sweep at the earliest deadline of any machine."""
+    """Wakes the sweep at the earliest deadline of any machine.
+
+    A job's timer would otherwise fire only at the next sweep, up to SWEEP_S late.
+    """
 
     def __init__(self, cluster: Cluster, sweep: Sweep) -> None:
         self._cluster = cluster
@@ -29,16 +32,17 @@ class _Alarm:
         self._at = math.inf
 
     def set(self) -> None:
-        at = self._cluster.next_deadline()
+        deadline = self._cluster.next_deadline()
         if self._handle is not None:
-            if at == self._at:
+            if deadline == self._at:
                 return
             self._handle.cancel()
             self._handle = None
-        self._at = at
-        wait = max(LEAST_WAIT_S, at - self._cluster.clock.now())
-        if wait <= 2 * SWEEP_S:  # later ones are found by a later sweep
-            self._handle = asyncio.get_running_loop().call_later(wait, self._ring)
+
+        self._at = deadline
+        wait_s = max(LEAST_WAIT_S, deadline - self._cluster.clock.now())
+        if wait_s <= 2 * SWEEP_S:  # later ones are found by a later sweep
+            self._handle = asyncio.get_running_loop().call_later(wait_s, self._ring)
 
     def on_decision(self, job: str | None) -> None:
         """Reschedule if a decision for this job (None: any job) moved the earliest deadline."""
@@ -62,6 +66,7 @@ async def run_cluster(
     alarm = _Alarm(cluster, sweep)
     cluster.pipeline.on_decided = alarm.on_decision
     cluster.write_queue.later = loop.call_soon
+
     journal.start(
         Listener(
             lambda n: _from_thread(loop, cluster.committed, n),
@@ -69,9 +74,11 @@ async def run_cluster(
             lambda why: _from_thread(loop, lead_lost, why),
         )
     )
+
     cluster.begin()
     finished = recover_at_startup(cluster)
     last_n = submit_embedded(cluster, embedded, just_finished=finished) if embedded is not None else 0
+
     sweeping = asyncio.create_task(_sweep_forever(cluster, journal, sweep, alarm))
     try:
         if embedded is not None:

@@ -155,6 +155,7 @@ def _lead_once(
             if not runner.run(follow_leader(store, listener, log)):
                 store.close()
                 return STOPPED_BY_SIGNAL
+
         coordinator = Coordinator(config, listener, store, log, opened)
         # Ten thousand connections hold millions of long-lived objects. Scanning them repeatedly for garbage
         # took half of the time.
@@ -207,7 +208,12 @@ async def _serve_guest(host: "Coordinator", routers: RouterFactories, guest: Gue
 
 
 class Coordinator:
-    """The components of a leading coordinator, constructed in dependency order."""
+    """The components of a leading coordinator, constructed in dependency order.
+
+    The constructor opens and replays the journal, and registers with `opened` what must be closed. `serve` then runs
+    the server and the background tasks until `_stop` is called: after a signal, at the end of an embedded job, or
+    because another coordinator has become the leader.
+    """
 
     def __init__(
         self,
@@ -224,10 +230,12 @@ class Coordinator:
         self.code = 0
         self._draining: asyncio.Task[None] | None = None
         self.home = config.home
+
         self.journal = Journal(store or SqliteStore(RunFolder(self.home).journal, exclusive=bool(config.embedded)))
         opened.callback(self.journal.close)
         self.file_writer = FileWriter(log)
         opened.callback(self.file_writer.close)
+
         clock = MachineClock()
         self.cluster = Cluster(
             self.journal,
@@ -238,20 +246,24 @@ class Coordinator:
             PeerKeys(listener.token.encode()),
             counted=config.embedded is None,
         )
+
         if config.embedded:
             begin_embedded(self.cluster, RunFolder(self.home))
         rebuild(self.cluster, self.journal)
         self.cluster.clock.restart(self.journal.last_at)
+
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
         self.changes = ChangeFeed()
         self.gateway = Gateway(self.commands, listener.keys, listener.host, config.open_paths, listener.aliases)
         self._server = listener.server(self.gateway)
 
     async def serve(self, routers: RouterFactories) -> int:
+        """Serve until stopped, flush the run files, and return the exit code."""
         gateway = self.gateway
         server = self._server
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
+
         embedded = RunFolder(self.home) if self.config.embedded else None
         async with (
             run_cluster(self.cluster, self.journal, embedded, lambda why: self._lead_lost(server, why)),
@@ -259,6 +271,7 @@ class Coordinator:
         ):
             for job in self.cluster.jobs:
                 self.changes.touch(job)
+
             chores = [self._announce, self._close_when_over, self._restore_files] if embedded else [self._announce]
             tasks = [asyncio.create_task(chore(server, gateway)) for chore in chores]
             serving = asyncio.create_task(server.serve_until_stopped())
@@ -266,6 +279,7 @@ class Coordinator:
                 tasks.append(asyncio.create_task(self._mount_api_when_wanted(gateway, routers)))
             else:
                 await self._mount_api(gateway, routers)
+
             try:
                 await serving
             finally:
@@ -273,6 +287,7 @@ class Coordinator:
                     task.cancel()
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
+
         for record in self.cluster.jobs.values():
             record.series.save(self.cluster.clock.now(), over=True)
         self.cluster.write_queue.finish()
@@ -316,13 +331,14 @@ class Coordinator:
         await server.up.wait()
         if self.config.embedded is None:  # only an embedded coordinator has a job that is waiting to launch
             await gateway.mounted.wait()
+
         address = self.listener.address
         if self.store is not None:
             self.store.serving(address, fingerprint_token(self.listener.token))
-        value = {"address": address, "pid": os.getpid()}
+        announcement = {"address": address, "pid": os.getpid()}
         path = RunFolder(self.home).coordinator
         try:
-            await asyncio.to_thread(write_json, path, value)
+            await asyncio.to_thread(write_json, path, announcement)
         except OSError as error:
             self.log.warning("coordinator.json cannot be written", why=str(error))
         self.log.info("serving", address=address, why="started", jobs=len(self.cluster.jobs))

@@ -31,7 +31,11 @@ Deliver = Callable[[str, dict[str, Any]], Awaitable[DeliveryResult]]
 
 
 class Notifier:
-    """One message at a time to each address of a job, so that they arrive in order."""
+    """Sends one message at a time to each URL of a job, so that they arrive in order.
+
+    There is no queue. Each poll derives all of a job's messages from its state, and starts the first unsent one on each
+    free *lane*, which is a job and one of its URLs. A URL is a secret, and goes by that secret's name.
+    """
 
     def __init__(self, cluster: Cluster, deliver_to: Deliver = deliver) -> None:
         self._cluster = cluster
@@ -58,10 +62,10 @@ class Notifier:
                 while self.poll():
                     await asyncio.wait(self._in_flight.values(), return_when=asyncio.FIRST_COMPLETED)
         except TimeoutError:
-            left = list(self._in_flight.values())
-            for task in left:
+            unfinished_tasks = list(self._in_flight.values())
+            for task in unfinished_tasks:
                 task.cancel()
-            await asyncio.gather(*left, return_exceptions=True)
+            await asyncio.gather(*unfinished_tasks, return_exceptions=True)
 
     def poll(self) -> bool:
         """Start the deliveries that are due. Returns whether any is in flight."""
@@ -84,19 +88,21 @@ class Notifier:
         sent = self._sent.get(job.id)
         if sent is None:
             sent = self._sent[job.id] = _read_sent(job)
-        left = False
+
+        has_unsent = False
         for message in (*self._launch_messages.read(job), *messages):
-            wanted = {message.on, _INCLUDED_IN.get(message.on)}
-            for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if wanted & {*rule.on}):
+            triggers = {message.on, _INCLUDED_IN.get(message.on)}
+            for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if triggers & {*rule.on}):
                 if (message.key, secret) in sent:
                     continue
-                left = True
+                has_unsent = True
                 lane = (job.id, secret)
                 url = job.environment.secrets.get(secret)
                 if url is not None and lane not in self._in_flight:  # a missing URL is supplied by a resume
                     sent.add((message.key, secret))
                     self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret, url))
-        if job.state.over and not left:
+
+        if job.state.over and not has_unsent:
             self._done[job.id] = job.state.ended_at
 
     async def _send(self, job: JobRecord, message: Notification, secret: str, url: str) -> None:
@@ -134,6 +140,7 @@ class Notifier:
         file_writer = self._cluster.file_writer
         folder = job.folder
         file_writer.append_line(folder.root, folder.messages, json.dumps(line, ensure_ascii=False))
+
         log = job.log.info if outcome.delivered else job.log.warning
         log(
             "message delivered" if outcome.delivered else "message not delivered",
@@ -143,6 +150,7 @@ class Notifier:
             status=outcome.status,
             tries=outcome.tries,
         )
+
         if not outcome.delivered:
             why = f"{outcome.status or 'no answer'}: {error}"
             job.run_files.remark(

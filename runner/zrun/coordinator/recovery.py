@@ -19,13 +19,15 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
     """Restore the state as of the last journaled event. Raises JournalError."""
     try:
         rows = journal.saved_states(schema_hash()) if journal.has_saved_states() else []  # the hash takes 30 ms
-        saved_states = [(one.n, decode_state(one.state)) for one in rows]
+        saved_states = [(row.n, decode_state(row.state)) for row in rows]
     except (msgspec.MsgspecError, ValueError, TypeError) as error:
         cluster.log.warning("a job's saved state is damaged; replaying the whole journal", why=str(error))
         journal.discard_saved_states()
         saved_states = []
+
     for n, saved_state in saved_states:
         cluster.restore(n, saved_state)
+
     if cluster.scheduler.counted:
         replay_isolating_damage(cluster, journal)
     else:  # an embedded coordinator has no other job to protect, and would submit a forgotten one again
@@ -50,12 +52,12 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
 def evict_old_jobs(cluster: Cluster) -> None:
     """Evict the oldest finished jobs above the limit. They remain in the journal and their run directories."""
     too_many = max(0, len(cluster.jobs) - MAX_JOBS)
-    done = (
+    evictable_jobs = (
         job.id
         for job in cluster.jobs.values()
         if job.state.over and not job.events_since_save and cluster.book.released(job.id)
     )
-    for job in list(islice(done, too_many)):
+    for job in list(islice(evictable_jobs, too_many)):
         cluster.forget(job)
 
 

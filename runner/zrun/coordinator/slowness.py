@@ -1,4 +1,8 @@
-"""Feeds a job's time accounts to the detectors of slowness and to the chart, and journals the findings."""
+"""Feeds a job's time accounts to the detectors of slowness and to the chart, and journals the findings.
+
+A rank's *time account* says where its time has gone, such as into waits for data or for other ranks. `check_slowness`
+looks for a job that is slow as a whole, and `check_stragglers` for ranks that hold up the others.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -29,14 +33,15 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     accounts: dict[int, Account] = {}
     loader = None
     for name in sampled:
-        seen = cluster.table.nodes.get(name)
-        report = seen.job(job.id) if seen is not None else None
+        node_entry = cluster.table.nodes.get(name)
+        report = node_entry.job(job.id) if node_entry is not None else None
         if report is None or report.attempt != current.number:
             return
         accounts |= unpack_accounts(report.accounts)
         loader = loader or report.loader
     if not accounts:
         return
+
     watch = job.watch.slowness_of(current.number)
     report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
     if watch.spent is not None and watch.spent.total_s > 0:
@@ -57,16 +62,18 @@ def check_stragglers(
     detector = job.watch.stragglers
     detector.stages = job.watch.detector.stages if job.watch.detector else {}
     now = cluster.clock.now()
-    new = detector.look(
+    new_stragglers = detector.look(
         rows,
         nodes,
         lambda node: cluster.table.nodes[node].vitals.throttled_gpus,
         lambda: unpack_accounts(b"".join(report.accounts for report in reports)),
     )
-    for slow in new:
-        job.log.warning("straggler", attempt=current.number, why=slow.text)
-        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **slow.to_dict())
+
+    for straggler in new_stragglers:
+        job.log.warning("straggler", attempt=current.number, why=straggler.text)
+        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **straggler.to_dict())
     report_findings(cluster, job, current.number, detector.findings(now))
+
     if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
         persistent = detector.persistent(now, for_s)
         if persistent.keys() != current.slow.keys():
@@ -74,8 +81,8 @@ def check_stragglers(
 
 
 def report_findings(cluster: Cluster, job: JobRecord, attempt: int, findings: Iterable[Finding]) -> None:
-    """Journal those that are news."""
-    clean = job.redactor.value
+    """Journal the findings that the journal does not have yet, without the job's secrets."""
+    redact = job.redactor.value
     for event in job.journaled.new_findings(attempt, findings):
-        redacted = replace(event.finding, text=clean(event.finding.text), evidence=clean(event.finding.evidence))
+        redacted = replace(event.finding, text=redact(event.finding.text), evidence=redact(event.finding.evidence))
         cluster.emit(job.id, replace(event, finding=redacted))

@@ -1,4 +1,9 @@
-"""Compares a stopping job's measured times with its deadline, and journals that its save would come too late."""
+"""Compares a stopping job's measured times with its deadline, and journals that its save would come too late.
+
+An ordinary stop lets the ranks reach a common step and save there. If a scheduler would kill them first, it is better
+to write out the snapshot that is already in memory. The watchdog calls `check_deadline`, and the job's machine acts on
+the resulting `save_too_slow`.
+"""
 
 from collections.abc import Collection, Sequence
 

@@ -58,7 +58,11 @@ class WorkloadWatch:
             if job.state.stage in NEEDS_NODES and (workload := job.spec.placement.labels.get(WORKLOAD))
         }
         nodes = self._cluster.table.nodes.values() if waiting else ()
-        present = {seen.report.labels.get(WORKLOAD) for seen in nodes if seen.connected and seen.report is not None}
+        present = {
+            node_entry.report.labels.get(WORKLOAD)
+            for node_entry in nodes
+            if node_entry.connected and node_entry.report is not None
+        }
         self._empty_since = {
             name: self._empty_since.get(name, now) for name, workload in waiting.items() if workload not in present
         }
@@ -66,6 +70,12 @@ class WorkloadWatch:
 
 
 class Sweep:
+    """Notices what no report announces, such as a node that has fallen silent or a deadline that has passed.
+
+    loop.py calls `run` periodically. What it finds becomes an event, on which the job's machine decides. A parameter
+    named `silence` is the present time on the silence clock (jobs/clock.py).
+    """
+
     def __init__(
         self,
         cluster: Cluster,
@@ -93,19 +103,19 @@ class Sweep:
         self._correct_clock_jump()
         absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
         if self._swept - before >= absent_s:  # this process stalled, so no agent was in contact
-            for seen in cluster.table.nodes.values():
-                seen.absent_at = silence
+            for node_entry in cluster.table.nodes.values():
+                node_entry.absent_at = silence
         quiet = [s for s in cluster.table.nodes.values() if s.closed is not None or silence - s.heard >= absent_s]
-        self._review_leases({seen.node for seen in quiet})  # first, because a timer may declare a node lost
+        self._review_leases({node_entry.node for node_entry in quiet})  # first, because a timer may declare a node lost
         self.fire_timers()
         cluster.check_progress()
-        for seen in quiet:
-            self._check_node(seen, silence)
-            link = cluster.links.get(seen.node)
-            if link is not None and silence - max(seen.heard, link.opened) >= IDLE_TIMEOUT_S:
+        for node_entry in quiet:
+            self._check_node(node_entry, silence)
+            link = cluster.links.get(node_entry.node)
+            if link is not None and silence - max(node_entry.heard, link.opened) >= IDLE_TIMEOUT_S:
                 link.close(f"no report for {IDLE_TIMEOUT_S:.0f} s")
-            if seen.closed is not None and silence - seen.closed >= GONE_S:
-                self._forget(seen)
+            if node_entry.closed is not None and silence - node_entry.closed >= GONE_S:
+                self._forget(node_entry)
         for node in cluster.book.due(cluster.clock.now()):
             cluster.send_order(node)
         for node in cluster.book.overdue(cluster.clock.now()):
@@ -141,55 +151,72 @@ class Sweep:
     def _review_leases(self, quiet: set[str]) -> None:
         for job in list(self.cluster.live.values()):
             with self._lease_errors.job(job.id):
-                for seen in review_leases(self.cluster, job, quiet):
-                    if seen.node not in job.journaled.silent:
+                for node_entry in review_leases(self.cluster, job, quiet):
+                    if node_entry.node not in job.journaled.silent:
                         self.cluster.record_progress(job)
-                        self.cluster.emit(job.id, NodeSilent(seen.node, seen.boot, is_closed=seen.closed is not None))
+                        self.cluster.emit(
+                            job.id,
+                            NodeSilent(node_entry.node, node_entry.boot, is_closed=node_entry.closed is not None),
+                        )
 
-    def _check_node(self, seen: NodeEntry, silence: float) -> None:
+    def _check_node(self, node_entry: NodeEntry, silence: float) -> None:
+        """Tell a quiet node's jobs that it has disconnected (NodeGone), or that its lease has expired (NodeSilent)."""
         cluster = self.cluster
-        for job in [cluster.live[name] for name in cluster.shares.get(seen.node, ()) if name in cluster.live]:
-            member = job.state.nodes.get(seen.node)
-            if member is None or member.boot != seen.boot or silence - seen.renewed < job.spec.restart.lease_s:
+        for job in [cluster.live[name] for name in cluster.shares.get(node_entry.node, ()) if name in cluster.live]:
+            member = job.state.nodes.get(node_entry.node)
+            if (
+                member is None
+                or member.boot != node_entry.boot
+                or silence - node_entry.renewed < job.spec.restart.lease_s
+            ):
                 continue
-            closed_for = silence - seen.closed if seen.closed is not None else 0.0
-            if closed_for >= RETURN_S and seen.node in job.journaled.heard:
-                cluster.record_progress(job)
-                cluster.emit(job.id, NodeGone(seen.node, seen.boot, seen.closed_because or "its connection ended"))
-            if silence - seen.heard >= job.spec.restart.lease_s and seen.node not in job.journaled.silent:
-                meant = self._classify_silence(job, seen, silence)
-                if meant is not Silence.UNCLEAR:
-                    cluster.record_progress(job)
-                    together = meant is Silence.TOGETHER
-                    cluster.emit(job.id, NodeSilent(seen.node, seen.boot, together, is_closed=seen.closed is not None))
 
-    def _forget(self, seen: NodeEntry) -> None:
+            closed_for = silence - node_entry.closed if node_entry.closed is not None else 0.0
+            if closed_for >= RETURN_S and node_entry.node in job.journaled.heard:
+                cluster.record_progress(job)
+                cluster.emit(
+                    job.id,
+                    NodeGone(node_entry.node, node_entry.boot, node_entry.closed_because or "its connection ended"),
+                )
+
+            if silence - node_entry.heard >= job.spec.restart.lease_s and node_entry.node not in job.journaled.silent:
+                meaning = self._classify_silence(job, node_entry, silence)
+                if meaning is not Silence.UNCLEAR:
+                    cluster.record_progress(job)
+                    together = meaning is Silence.TOGETHER
+                    cluster.emit(
+                        job.id,
+                        NodeSilent(node_entry.node, node_entry.boot, together, is_closed=node_entry.closed is not None),
+                    )
+
+    def _forget(self, node_entry: NodeEntry) -> None:
         """Drop a node that no job refers to. Short-lived pods would otherwise grow the table without bound."""
         cluster = self.cluster
         if (
-            not seen.reported_jobs() & cluster.jobs.keys()
-            and not cluster.shares.get(seen.node, set()) & cluster.live.keys()
+            not node_entry.reported_jobs() & cluster.jobs.keys()
+            and not cluster.shares.get(node_entry.node, set()) & cluster.live.keys()
         ):
-            del cluster.table.nodes[seen.node]
-            cluster.shares.pop(seen.node, None)
-            cluster.book.forget(seen.node)
+            del cluster.table.nodes[node_entry.node]
+            cluster.shares.pop(node_entry.node, None)
+            cluster.book.forget(node_entry.node)
 
-    def _classify_silence(self, job: JobRecord, seen: NodeEntry, silence: float) -> Silence:
+    def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence: float) -> Silence:
         """Classify a node's expired lease by whether other nodes of its attempt are still reporting."""
         current = job.state.current
         assigned = current.nodes if current is not None else ()
-        if seen.node not in assigned or len(assigned) == 1:
+        if node_entry.node not in assigned or len(assigned) == 1:
             return Silence.LOST
+
         others = [
             self.cluster.table.nodes[node]
             for node in assigned
-            if node not in {seen.node, *job.journaled.silent} and node in self.cluster.table.nodes
+            if node not in {node_entry.node, *job.journaled.silent} and node in self.cluster.table.nodes
         ]
-        known = [silence - other.heard + (other.report.quiet_s if other.report else 0.0) for other in others]
+        quiet_times_s = [silence - other.heard + (other.report.quiet_s if other.report else 0.0) for other in others]
         lease_s = job.spec.restart.lease_s
-        meant = classify_silence(known, lease_s)
+        meaning = classify_silence(quiet_times_s, lease_s)
         stalled_peer = any(silence - other.renewed < lease_s for other in others)  # reachable, so it will report again
-        return Silence.UNCLEAR if meant is Silence.TOGETHER and stalled_peer else meant
+        return Silence.UNCLEAR if meaning is Silence.TOGETHER and stalled_peer else meaning
 
     def _allocate(self, silence: float) -> None:
         """Run the scheduler periodically even without events: quarantines and reconnect deadlines expire."""
@@ -203,37 +230,43 @@ class Sweep:
     def _sample_series(self, job: JobRecord) -> None:
         """Sample rank 0's step time, and the memory and GPUs of a bounded number of nodes, for the charts."""
         current = job.state.current
-        seen = self.cluster.table.nodes.get(current.nodes[0]) if current else None
-        report = seen.job(job.id) if seen else None
-        known = report is not None and current is not None and report.attempt == current.number
-        rows, metrics = (report.rows, report.metrics) if report is not None and known else (b"", {})
+        node_entry = self.cluster.table.nodes.get(current.nodes[0]) if current else None
+        report = node_entry.job(job.id) if node_entry else None
+        is_current = report is not None and current is not None and report.attempt == current.number
+        rows, metrics = (report.rows, report.metrics) if report is not None and is_current else (b"", {})
         now = self.cluster.clock.now()
         job.series.sample(now, job.state.attempt, rows, metrics)
-        if report is not None and known and job.state.stage is Stage.RUNNING:
+
+        if report is not None and is_current and job.state.stage is Stage.RUNNING:
             is_stalled = job.state.attempt in job.views.standstill.latest.spans or job.journaled.suspected is not None
             accounts = unpack_accounts(report.accounts).values()
             job.series.sample_saves(now, job.state.attempt, accounts, is_stalled=is_stalled)
+
         if current is not None and not current.down and job.series.is_usage_due(now):
             table = self.cluster.table.nodes
             nodes = current.assignments
             spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]
             usage = [
-                (table[one.node].vitals, one.devices, table[one.node].usage(job.id, current.number))
-                for one in spread
-                if one.node in table and table[one.node].connected
+                (
+                    table[assignment.node].vitals,
+                    assignment.devices,
+                    table[assignment.node].usage(job.id, current.number),
+                )
+                for assignment in spread
+                if assignment.node in table and table[assignment.node].connected
             ]
             job.series.sample_usage(now, current.number, usage)
 
     def _correct_clock_jump(self) -> None:
         """Compensate for wall-clock jumps so that they do not affect max_duration."""
         booted = self._wall() - self._since_boot()
-        moved = booted - self._booted
-        if abs(moved) >= CLOCK_JUMP_S:
+        jump_s = booted - self._booted
+        if abs(jump_s) >= CLOCK_JUMP_S:
             self._booted = booted
             for job in self.cluster.live.values():
-                job.clock_from += moved
+                job.clock_from += jump_s
                 job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart
-            self.cluster.log.warning("system clock changed", why=f"it jumped by {moved:+.0f} s")
+            self.cluster.log.warning("system clock changed", why=f"it jumped by {jump_s:+.0f} s")
 
     def _check_duration(self, job: JobRecord) -> None:
         limit = job.spec.max_duration_s
@@ -246,11 +279,12 @@ class Sweep:
         since = job.journaled.running_since.get(current.number) if current else None
         if current is None or since is None or self.cluster.clock.now() - since < ALIVE_S:
             return
-        seen = self.cluster.table.nodes.get(current.nodes[0])
-        if seen is not None and seen.connected:
+
+        node_entry = self.cluster.table.nodes.get(current.nodes[0])
+        if node_entry is not None and node_entry.connected:
             assigned = Assignment(current.number, current.nodes)
             for event in derive_events(
-                job.id, job.journaled, seen, self.cluster.table, assigned, self.cluster.clock.now()
+                job.id, job.journaled, node_entry, self.cluster.table, assigned, self.cluster.clock.now()
             ):
                 if not isinstance(event, NodeHeard):
                     self.cluster.emit(job.id, event)

@@ -49,12 +49,16 @@ def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     joined = b"".join(blocks)
     if not joined or len(joined) % TABLE.itemsize:
         return None
+
     rows = np.frombuffer(joined, TABLE)
     flags = rows["flags"]
+    # T is the state of a process that a signal has stopped.
     if (rows["phase"] != Phase.STEP).any() or (rows["state"] == b"T").any():
         return None
     if (flags & (_ODD | _ORDINARY) != _ORDINARY).any():
         return None
+
+    # Where collectives are recorded, they count as progress too.
     recorded = (flags & int(RowFlag.RECORDER) != 0) & (rows["seq"] > 0)
     quiet = np.where(recorded, np.minimum(rows["age"], rows["coll_age"]), rows["age"])
     return RowSummary(float(quiet.max()), float(rows["step_s"].max()), int(rows["step"].max()))
@@ -81,9 +85,11 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         if hurried or not _is_due(job, cluster.clock.now()) or _is_healthy(cluster, job, current):
             return
         job.watch.looked_at = cluster.clock.now()
+
     by_node = cluster.table.rows(job.id, current.number, current.nodes)
     if by_node is None or any(not cluster.table.nodes[node].connected for node in by_node):
         return
+
     now = cluster.clock.now()
     watch = job.watch
     watchdog = job.spec.watchdog
@@ -92,34 +98,45 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
     detector.is_idle = any(report.group_is_idle for report in reports)
     check_deadline(cluster, job, rows.values(), reports)
+
     if job.state.stage in LEAVING and any(row.phase is not Phase.STEP for row in rows.values()):
         # Ranks save and exit at different times. That resembles a hang but must not be interrupted.
         _clear_suspicion(cluster, job, "some ranks have left the training step")
         return
+
     nodes = {row.rank: node for node, rows in by_node.items() for row in rows}
     # On the silence clock, so that a stall of this process does not make every row look stale.
     age = {rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in nodes.items()}
     names = {rank: name for node in by_node for rank, name in cluster.table.nodes[node].phase_names(job.id).items()}
-    standings = {rank: at for node in by_node for rank, at in cluster.table.nodes[node].standings(job.id).items()}
-    errors = {int(rank): text for one in reports for rank, text in one.communicator_errors.items() if rank.isdecimal()}
-    detector.stages = {int(rank): own for one in reports for rank, own in one.stages.items() if rank.isdecimal()}
-    detector.waiting = {int(rank): how for one in reports for rank, how in one.waiting.items() if rank.isdecimal()}
+    standings = {
+        rank: positions for node in by_node for rank, positions in cluster.table.nodes[node].standings(job.id).items()
+    }
+    errors = {
+        int(rank): text for report in reports for rank, text in report.communicator_errors.items() if rank.isdecimal()
+    }
+    detector.stages = {int(rank): own for report in reports for rank, own in report.stages.items() if rank.isdecimal()}
+    detector.waiting = {
+        int(rank): how for report in reports for rank, how in report.waiting.items() if rank.isdecimal()
+    }
     detector.meetings = {
         int(rank): position for report in reports for rank, position in report.meetings.items() if rank.isdecimal()
     }
-    detector.session = all(one.session for one in reports)
-    detector.collective = collective_limit(watchdog, max((one.collective_limit_s for one in reports), default=0.0))
+    detector.session = all(report.session for report in reports)
+    detector.collective = collective_limit(
+        watchdog, max((report.collective_limit_s for report in reports), default=0.0)
+    )
     events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings, errors)
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
-        news = event
+        full_event = event
         if isinstance(event, Suspected):
             has_paths = event.kind in KINDS_WITH_PATHS and not event.cleared
             paths = find_paths(rows, standings, reports) if has_paths else []
-            news = _with_context(job, event, reports, paths)
-        if _is_new(job, news):
-            cluster.emit(job.id, news)
+            full_event = _with_context(job, event, reports, paths)
+        if _is_new(job, full_event):
+            cluster.emit(job.id, full_event)
+
     if detector.standing is None and now - watch.since >= SETTLED_S:
         _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
     check_stragglers(cluster, job, rows, nodes, reports)
@@ -141,10 +158,13 @@ def _detector_for(cluster: Cluster, job: JobRecord, attempt: int, group: int) ->
 def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:
     """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken."""
     incident = job.state.open_incident
-    collected = [one for one in reports if incident and incident.suspicion and one.collected == incident.number]
-    lines = {rank: line for one in collected for rank, line in one.source_lines.items()}
-    loader_lines = {rank: line for one in collected for rank, line in one.loader_lines.items()}
-    calls = {rank: call for one in collected for rank, call in one.source_calls.items()}
+    collected = [
+        report for report in reports if incident and incident.suspicion and report.collected == incident.number
+    ]
+    lines = {rank: line for report in collected for rank, line in report.source_lines.items()}
+    loader_lines = {rank: line for report in collected for rank, line in report.loader_lines.items()}
+    calls = {rank: call for report in collected for rank, call in report.source_calls.items()}
+
     first = str(event.ranks[0])
     return structs.replace(
         event,
@@ -153,7 +173,7 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
         loader_line=loader_lines.get(first),
         calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
         paths=add_source_lines(paths, _by_rank(lines), _by_rank(calls)),
-        snapshot_step=min((one.memory.step if one.memory else 0 for one in reports), default=0),
+        snapshot_step=min((report.memory.step if report.memory else 0 for report in reports), default=0),
     )
 
 
@@ -175,10 +195,16 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
         return False
     if find_new_deadline(job) is not None:
         return False
+
     nodes = [cluster.table.nodes.get(node) for node in current.nodes]
-    blocks = [seen.block(job.id, current.number) for seen in nodes if seen is not None and seen.connected]
+    blocks = [
+        node_entry.block(job.id, current.number)
+        for node_entry in nodes
+        if node_entry is not None and node_entry.connected
+    ]
     if len(blocks) < len(nodes) or not all(blocks):
         return False
+
     summary = summarize_rows(blocks)
     if summary is None:
         return False
@@ -191,7 +217,7 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
 def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence[JobReport]) -> None:
     """Warn if the script's collective timeout would expire before the watchdog acts."""
     watchdog = job.spec.watchdog
-    shortest = min((one.collective_timeout_s for one in reports if one.collective_timeout_s), default=0.0)
+    shortest = min((report.collective_timeout_s for report in reports if report.collective_timeout_s), default=0.0)
     if not shortest:
         return
     before = job.watch.disorder

@@ -44,8 +44,8 @@ class DeliveryResult:
 def build_body(on: str, text: str, facts: Mapping[str, Any]) -> dict[str, Any]:
     """Build the body: `text` followed by a table of facts, escaped so that it cannot mention a channel."""
     fields = [{"title": name, "value": _escape(str(value)), "short": True} for name, value in facts.items()]
-    below = {"color": _COLOURS.get(on, "#888888"), "fallback": _escape(text), "fields": fields}
-    return {"text": _escape(text), "attachments": [below]}
+    attachment = {"color": _COLOURS.get(on, "#888888"), "fallback": _escape(text), "fields": fields}
+    return {"text": _escape(text), "attachments": [attachment]}
 
 
 def _escape(text: str) -> str:
@@ -62,6 +62,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     scheme = _scheme(url)
     if scheme is None:
         return DeliveryResult(delivered=False, error="the secret is not an http(s) URL")
+
     import httpx2  # lazy: adds 50 ms to startup
     from tenacity import AsyncRetrying, retry_if_result, stop_after_delay
 
@@ -86,18 +87,20 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
         async with asyncio.timeout(TRY_S), client.stream("POST", url, content=content, headers=_JSON) as answer:
             if answer.is_success:
                 return DeliveryResult(delivered=True, status=answer.status_code)
+
             body = b""
             async for piece in answer.aiter_bytes():
                 body += piece
                 if len(body) >= _ANSWER_SHOWN:
                     break
-            again = answer.status_code >= 500 or answer.status_code in {408, 425, 429}
-            shown = body[:_ANSWER_SHOWN].decode("utf-8", "replace")
+
+            is_transient = answer.status_code >= 500 or answer.status_code in {408, 425, 429}
+            excerpt = body[:_ANSWER_SHOWN].decode("utf-8", "replace")
             return DeliveryResult(
                 delivered=False,
                 status=answer.status_code,
-                error=shown,
-                again=again,
+                error=excerpt,
+                again=is_transient,
                 wait_s=_seconds(answer.headers.get("retry-after", "")),
             )
     except (httpx2.HTTPError, OSError, TimeoutError) as error:

@@ -21,6 +21,8 @@ HINT: Final = "create a new join token with `zrun token --join`"
 
 
 class Admission:
+    """Issues join tokens, and checks an agent's token against the node that its first message, the hello, names."""
+
     def __init__(self, cluster: Cluster, keys: Keys) -> None:
         self._cluster = cluster
         self._keys = keys
@@ -46,9 +48,10 @@ class Admission:
             why = self._cluster.roster.refusal(_digest(token), hello.node, hello.boot, self._cluster.clock.now())
             if why:
                 raise ProtocolError(f"{why}; {HINT}")
-            n = self._cluster.emit(None, NodeJoined(_digest(token), hello.node, hello.boot))
-            await self._cluster.until_committed(n)
+            event_number = self._cluster.emit(None, NodeJoined(_digest(token), hello.node, hello.boot))
+            await self._cluster.until_committed(event_number)
             return self._keys.signed(_credential_prefix(hello.node))
+
         if token.startswith(NODE_PREFIX) and not token.startswith(_credential_prefix(hello.node) + "."):
             raise ProtocolError(f"this credential is not for a node called {hello.node!r}; {HINT}")
         return ""
@@ -60,6 +63,7 @@ def may_act_for(token: str, node: str) -> bool:
 
 
 def _credential_prefix(node: str) -> str:
+    # A dot separates the prefix from the signature, so the node's name must not contain one.
     return NODE_PREFIX + quote(node, safe="").replace(".", "%2E")
 
 

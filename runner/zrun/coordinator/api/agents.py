@@ -1,4 +1,9 @@
-"""The WebSocket endpoint for agents: receives reports and sends orders, isolating errors per connection."""
+"""The WebSocket endpoint for agents: receives reports and sends orders, isolating errors per connection.
+
+An agent's first frame, the hello, names its node. The connection then gets a `Link` and two tasks: one passes the
+agent's frames to the cluster, and the other sends what the cluster has queued on the link. Either ends the connection
+when it stops, and the agent connects again.
+"""
 
 import asyncio
 import contextlib
@@ -31,6 +36,7 @@ FRAME_S: Final = 0.02
 """Minimum average interval between frames. A healthy agent sends one per second and one on each change."""
 BURST: Final = 200
 """Frames accepted in a burst before the rate limit applies."""
+# These three are WebSocket close codes.
 BAD_FRAME: Final = 1008
 TRY_AGAIN_LATER: Final = 1013
 GOING_AWAY: Final = 1001
@@ -41,6 +47,7 @@ LATE_REPORTS_S: Final = 2.0
 
 
 def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
+    """Return the ASGI application that serves each agent's connection from its hello to its end."""
     probes: set[asyncio.Task[None]] = set()
 
     async def agents(scope: Scope, receive: Receive, send: Send) -> None:
@@ -57,9 +64,14 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
             return
         if link is not None:
             await _serve(cluster, socket, link)
-            seen = cluster.table.nodes.get(link.node)
-            if seen is not None and seen.boot == link.boot and not seen.connected and socket.client is not None:
-                probes.add(probe := asyncio.create_task(probe_agent(cluster, seen, socket.client.host)))
+            node_entry = cluster.table.nodes.get(link.node)
+            if (
+                node_entry is not None
+                and node_entry.boot == link.boot
+                and not node_entry.connected
+                and socket.client is not None
+            ):
+                probes.add(probe := asyncio.create_task(probe_agent(cluster, node_entry, socket.client.host)))
                 probe.add_done_callback(probes.discard)
 
     return agents
@@ -75,15 +87,18 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
             f"this coordinator speaks protocol {PROTOCOL}, the agent of zrun {hello.zrun[:16]} "
             f"protocol {hello.protocol}: install the same zrun on both"
         )
+
     workload = Workload.of(socket.scope.get(GRANT))
     if workload and not (workload.owns_node(hello.node) and all(map(workload.owns_job, hello.secrets_held))):
         raise ProtocolError(f"this token is valid only for the pods of {workload.name}")
+
     why = await _check_node_name(cluster, hello)
     if why:
         cluster.log.warning("agent rejected", node=hello.node, why=why)
         await socket.send_bytes(encode(Goodbye(why)))
         await _close(socket, BAD_FRAME, why)
         return None
+
     credential = await admission.admit(socket.headers.get("authorization", "").partition(" ")[2].strip(), hello)
     await recover_for_new_agent(cluster, hello.node, hello.boot)
     link = join(cluster, hello)
@@ -95,8 +110,10 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
 
 
 async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
+    """Return why the agent may not use its node name, or an empty string."""
     if not hello.node or len(hello.node) > NODE_NAME_MAX or not hello.node.isprintable() or "/" in hello.node:
         return f"{hello.node!r} is not a valid node name: start the agent with --node NAME"
+
     # After a reboot or a network outage, the previous agent's connection can still be open and deliver old reports.
     # Rejection is final, so wait until that connection has either expired or proved to be alive.
     deadline = cluster.silence.now + SILENT_S + LATE_REPORTS_S
@@ -108,34 +125,36 @@ async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
 
 
 def _is_name_taken(cluster: Cluster, hello: Hello) -> bool:
-    seen = cluster.table.nodes.get(hello.node)
-    if seen is None or seen.boot == hello.boot or hello.node not in cluster.links:
+    node_entry = cluster.table.nodes.get(hello.node)
+    if node_entry is None or node_entry.boot == hello.boot or hello.node not in cluster.links:
         return False
-    return seen.connected and cluster.silence.now - seen.heard < SILENT_S
+    return node_entry.connected and cluster.silence.now - node_entry.heard < SILENT_S
 
 
 def join(cluster: Cluster, hello: Hello) -> Link:
     """Register a node's connection, closing any previous one."""
-    old = cluster.links.get(hello.node)
-    if old is not None:
-        old.close("the agent reconnected")
+    old_link = cluster.links.get(hello.node)
+    if old_link is not None:
+        old_link.close("the agent reconnected")
     link = cluster.links[hello.node] = Link(hello.node, hello.boot, cluster.silence.now)
     link.secrets_held = set(hello.secrets_held)
     link.peer_lists = PeerLists() if hello.keeps_peers else None
-    seen = cluster.table.nodes.get(hello.node)
-    if seen is None:
-        seen = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
-    elif seen.boot != hello.boot:
-        for name in sorted(cluster.shares.get(seen.node, set()) & cluster.live.keys()):
+
+    node_entry = cluster.table.nodes.get(hello.node)
+    if node_entry is None:
+        node_entry = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
+    elif node_entry.boot != hello.boot:
+        for name in sorted(cluster.shares.get(node_entry.node, set()) & cluster.live.keys()):
             cluster.record_progress(cluster.live[name])
-        seen = seen.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
+        node_entry = node_entry.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
     else:
-        seen.take(None)  # its previous report may be stale
-    cluster.table.nodes[hello.node] = seen
-    seen.connected = True
-    seen.closed = None
-    seen.closed_because = ""
-    seen.died = None
+        node_entry.take(None)  # its previous report may be stale
+
+    cluster.table.nodes[hello.node] = node_entry
+    node_entry.connected = True
+    node_entry.closed = None
+    node_entry.closed_because = ""
+    node_entry.died = None
     cluster.log.info("agent connected", node=hello.node, boot=hello.boot, why="hello")
     return link
 
@@ -146,6 +165,7 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
     writer = asyncio.create_task(_write(socket, link))
     why = "its connection ended"
     code = GOING_AWAY
+
     try:
         await asyncio.wait({reader, writer}, return_when=asyncio.FIRST_COMPLETED)
         error = reader.exception() if reader.done() and not reader.cancelled() else None
@@ -173,7 +193,11 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
 
 
 class _Throttle:
-    """Throttles an agent that floods the coordinator, so that only its own connection backs up."""
+    """Throttles an agent that floods the coordinator, so that only its own connection backs up.
+
+    Each frame moves the time `_ahead` on by FRAME_S, and reading pauses while that time is in the future. It may lag
+    behind the present by BURST frames, which a quiet agent can therefore send at once.
+    """
 
     __slots__ = ("_ahead", "_now")
 
@@ -189,10 +213,10 @@ class _Throttle:
 
 
 async def _read(cluster: Cluster, socket: WebSocket, link: Link) -> None:
-    pace = _Throttle()
+    throttle = _Throttle()
     while True:
         frame = await _frame(socket)
-        await asyncio.sleep(pace.count_frame())
+        await asyncio.sleep(throttle.count_frame())
         handle_frame(cluster, link, frame)
         cluster.check_progress()
 
@@ -201,6 +225,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
     """Decode and dispatch one frame. Raises ProtocolError if it is invalid."""
     if link.closed_because:
         return  # the connection is closing or has been replaced
+
     message = link.reader.read(frame)
     match message:
         case bytes():
@@ -229,8 +254,8 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
         case Profiled(name, profile):
-            asked = cluster.jobs[name].profiles.get(profile.name) if name in cluster.jobs else None
-            if asked is not None and asked.node == link.node:
+            request = cluster.jobs[name].profiles.get(profile.name) if name in cluster.jobs else None
+            if request is not None and request.node == link.node:
                 cluster.jobs[name].profiles[profile.name] = profile
         case Hello():
             raise ProtocolError("a second hello")
@@ -241,9 +266,9 @@ def leave(cluster: Cluster, link: Link, why: str) -> None:
     if cluster.links.get(link.node) is not link:
         return
     del cluster.links[link.node]
-    seen = cluster.table.nodes.get(link.node)
-    if seen is not None:
-        seen.connected, seen.closed, seen.closed_because = False, cluster.silence.now, why
+    node_entry = cluster.table.nodes.get(link.node)
+    if node_entry is not None:
+        node_entry.connected, node_entry.closed, node_entry.closed_because = False, cluster.silence.now, why
     cluster.log.info("agent disconnected", node=link.node, boot=link.boot, why=why)
 
 
@@ -283,6 +308,7 @@ async def _frame(socket: WebSocket) -> bytes:
 async def _close(socket: WebSocket, code: int, why: str) -> None:
     if socket.client_state is WebSocketState.CONNECTED and socket.application_state is WebSocketState.CONNECTED:
         with contextlib.suppress(RuntimeError, OSError, WebSocketDisconnect, TimeoutError):
+            # A close frame has room for a reason of 123 bytes.
             text = why.encode()[:120].decode("utf-8", "ignore")
             await asyncio.wait_for(socket.close(code, text), CLOSE_WITHIN_S)
 
@@ -302,13 +328,15 @@ def _take_secrets(cluster: Cluster, link: Link, message: Secrets) -> None:
     if job is None or message.job not in link.requested_secrets:
         return
     link.requested_secrets.discard(message.job)
-    given = env.merge_binary(message.values, message.raw)
-    found = {name: given[name] for name in job.missing_secrets if name in given}
-    if not found:
+
+    agent_secrets = env.merge_binary(message.values, message.raw)
+    recovered_secrets = {name: agent_secrets[name] for name in job.missing_secrets if name in agent_secrets}
+    if not recovered_secrets:
         return
-    job.take_secrets(found)
+
+    job.take_secrets(recovered_secrets)
     cluster.log.info("secrets recovered", job=job.id, node=link.node, why="the coordinator restarted")
-    for node, other in list(cluster.links.items()):
-        if message.job not in other.secrets_held:
-            other.configured.discard(message.job)
+    for node, other_link in list(cluster.links.items()):
+        if message.job not in other_link.secrets_held:
+            other_link.configured.discard(message.job)
             cluster.send_order(node)

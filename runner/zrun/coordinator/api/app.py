@@ -54,11 +54,13 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         redoc_url=None,
         redirect_slashes=False,
     )
+
     errors.install(app)
     app.add_middleware(limit_body)
     app.add_middleware(
         hide_secrets, secrets=lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values()))
     )
+
     for router in routers:
         app.include_router(router)
     for router in (
@@ -131,6 +133,7 @@ def _service_router(gateway: Gateway) -> APIRouter:
 
 
 def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
+    """Return the routes that begin and end a browser's session. `wrong` counts the invalid tokens."""
     router = APIRouter(route_class=DocumentedRoute)
 
     @router.get("/login", include_in_schema=False)
@@ -158,6 +161,7 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
                 if wait
                 else errors.error_response(401, "invalid token", "`zrun token JOB` prints it")
             )
+
         response = RedirectResponse("/", 303) if is_form else Response(status_code=204)
         response.set_cookie(
             keys.cookie,

@@ -30,6 +30,10 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     cluster.on_forgotten.append(feed.forget)
 
     async def events(watched: set[str], allowed: Callable[[], bool], *, begun: bool) -> Events:
+        """Yield the details of the `watched` jobs, and a summary of any other job that changes.
+
+        The feed's first batch lists every job, changed or not. Summaries are sent only after it, once `begun` is true.
+        """
         sent_versions: dict[str, int] = {}
         async for changed in changes.changed(allowed=allowed):
             for version, name in changed:
@@ -37,9 +41,9 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                 if record is None:
                     continue  # evicted while earlier events were being sent
                 if name in watched:
-                    at, history = feed.history_json(record)
-                    if sent_versions.get(name) != at:
-                        sent_versions[name] = at
+                    last_event, history = feed.history_json(record)
+                    if sent_versions.get(name) != last_event:
+                        sent_versions[name] = last_event
                         yield event("story", history)
                     yield event("now", feed.live_json(record, version))
                 elif begun:
@@ -59,15 +63,15 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         begun = not cluster.jobs  # with no jobs there is no initial batch to skip
         return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED], begun=begun))
 
-    found = job_finder(cluster)
+    requested_job = job_finder(cluster)
 
     @router.get("/api/jobs/{job}/page")
-    async def page(record: JobRecord = found) -> DashboardState:
+    async def page(record: JobRecord = requested_job) -> DashboardState:
         """Return the data for the dashboard's first render."""
         return {"job": record.id, "story": record.views.history(), "now": feed.now(record)}
 
     @router.get("/api/jobs/{job}/settings")
-    async def settings(record: JobRecord = found) -> JobSettings:
+    async def settings(record: JobRecord = requested_job) -> JobSettings:
         """Return the job's command and resolved job file as text."""
         from zrun.spec.write import to_yaml
 
@@ -81,24 +85,24 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
 
     @router.get("/api/jobs/{job}/ranks")
     async def ranks(
-        record: JobRecord = found,
+        record: JobRecord = requested_job,
         first: Annotated[int, Query(ge=0, le=LARGEST_NUMBER)] = 0,
         count: Annotated[int, Query(ge=1, le=1000)] = 100,
     ) -> RankList:
         return {"job": record.id, "ranks": feed.ranks(record, first, count)}
 
     @router.get("/api/jobs/{job}/nodes")
-    async def nodes(record: JobRecord = found) -> JobNodeList:
+    async def nodes(record: JobRecord = requested_job) -> JobNodeList:
         return {"job": record.id, "nodes": feed.nodes(record)}
 
     @router.get("/api/jobs/{job}/series")
-    async def series(record: JobRecord = found) -> TimeSeries:
+    async def series(record: JobRecord = requested_job) -> TimeSeries:
         """Return the data of the charts, in columns of equal length. Times are machine time."""
         return cast("TimeSeries", {"job": record.id, **record.series.to_dict()})
 
     @router.get("/api/jobs/{job}/attempts/{number}")
     async def attempt(
-        number: Annotated[int, InPath(ge=1, le=LARGEST_NUMBER)], record: JobRecord = found
+        number: Annotated[int, InPath(ge=1, le=LARGEST_NUMBER)], record: JobRecord = requested_job
     ) -> AttemptExits:
         """Return how the ranks of an attempt exited, grouping identical exits."""
         try:

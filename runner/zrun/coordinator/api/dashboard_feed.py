@@ -13,7 +13,11 @@ from zrun.wire.report import Vitals
 
 
 class DashboardFeed:
-    """Caches the serialized updates, so that many browsers cost no more than one."""
+    """Caches the serialized updates, so that many browsers cost no more than one.
+
+    An update has two parts. The *live* part (`now`) changes with every report, and the *history* only with a journaled
+    event. Each is cached by job, together with the version or event number for which it was built.
+    """
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
@@ -40,12 +44,12 @@ class DashboardFeed:
 
     def now(self, job: JobRecord) -> LiveUpdate:
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
-        slow = [] if job.state.over else job.watch.stragglers.now
-        disorder = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
+        stragglers = [] if job.state.over else job.watch.stragglers.now
+        timeout_conflicts = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
         return {
             **view,
-            "stragglers": [one.to_dict() for one in slow],
-            "warnings": view["warnings"] + disorder,
+            "stragglers": [straggler.to_dict() for straggler in stragglers],
+            "warnings": view["warnings"] + timeout_conflicts,
             "point": job.series.newest(),
             "every_s": job.series.every_s,
             "steps_per_s": job.views.steps_per_s,
@@ -59,23 +63,31 @@ class DashboardFeed:
         """Return the job's nodes in rank order, followed by those without ranks."""
         assigned = job.state.current.nodes if job.state.current is not None else ()
         ranges = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
-        result: list[JobNode] = []
+        job_nodes: list[JobNode] = []
         for name in [*assigned, *sorted(job.state.nodes.keys() - ranges.keys())]:
             first, count = ranges.get(name, (0, 0))
-            result.append({**self._node(job, name), "first": first if count else None, "ranks": count})
-        return result
+            job_nodes.append({**self._node(job, name), "first": first if count else None, "ranks": count})
+        return job_nodes
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
         assigned = job.state.current.nodes if job.state.current is not None else ()
-        latest = [seen.job(job.id) for name in assigned if (seen := self._cluster.table.nodes.get(name)) is not None]
-        last = [seen.last(job.id) for name in assigned if (seen := self._cluster.table.nodes.get(name)) is not None]
+        latest = [
+            node_entry.job(job.id)
+            for name in assigned
+            if (node_entry := self._cluster.table.nodes.get(name)) is not None
+        ]
+        last = [
+            node_entry.last(job.id)
+            for name in assigned
+            if (node_entry := self._cluster.table.nodes.get(name)) is not None
+        ]
         copies = [(one.memory.step, one.memory.bytes) if one and one.memory else None for one in latest]
         return LiveReports(
             blocks=[self._block(job, name) for name in assigned],
-            total_steps=max((one.total_steps for one in last if one), default=0),
-            metrics=next((one.metrics for one in [*latest, *last] if one and one.metrics), {}),
-            warnings=[text for one in latest if one for text in one.warnings],
-            left_behind=[text for one in latest if one for text in one.left_behind],
+            total_steps=max((report.total_steps for report in last if report), default=0),
+            metrics=next((report.metrics for report in [*latest, *last] if report and report.metrics), {}),
+            warnings=[text for report in latest if report for text in report.warnings],
+            left_behind=[text for report in latest if report for text in report.left_behind],
             copies=copies if len(copies) == len(assigned) else (),
             missing_mirrors=[report.missing_mirror for report in latest if report],
             mirrored_step=min((report.mirrored_step if report else 0 for report in latest), default=0),
@@ -86,35 +98,38 @@ class DashboardFeed:
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:
         """Return a node's rows for the latest attempt, or the last known rows if the job has ended."""
-        seen = self._cluster.table.nodes.get(name)
+        node_entry = self._cluster.table.nodes.get(name)
         attempt = job.state.attempt
         planned = _planned(job, name)
-        if seen is None:
+        if node_entry is None:
             return NodeRows(name, b"", silent=True, planned=planned)
-        latest = seen.job(job.id)
-        last = seen.last(job.id)
+
+        latest = node_entry.job(job.id)
+        last = node_entry.last(job.id)
         rows = latest.rows if latest is not None and latest.attempt == attempt else b""
-        if not rows and last is not None and last.attempt == attempt and (job.state.over or not seen.connected):
+        if not rows and last is not None and last.attempt == attempt and (job.state.over or not node_entry.connected):
             rows = last.rows
+
         member = job.state.nodes.get(name)
-        silent = not job.state.over and (not seen.connected or (member is not None and member.silent))
-        return NodeRows(name, rows, max(0.0, self._cluster.clock.now() - seen.came), silent, planned)
+        silent = not job.state.over and (not node_entry.connected or (member is not None and member.silent))
+        return NodeRows(name, rows, max(0.0, self._cluster.clock.now() - node_entry.came), silent, planned)
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources. `faults` counts recent faults attributed to it."""
         cluster = self._cluster
         now = self._cluster.clock.now()
-        seen = cluster.table.nodes.get(name)
+        node_entry = cluster.table.nodes.get(name)
         conduct = cluster.roster.conduct.get(name)
-        latest = seen.job(job.id) if seen is not None else None
-        vitals = seen.vitals if seen is not None else Vitals()
-        heard = LiveNode(connected=seen.connected) if seen is not None else None
+        latest = node_entry.job(job.id) if node_entry is not None else None
+        vitals = node_entry.vitals if node_entry is not None else Vitals()
+        live_node = LiveNode(connected=node_entry.connected) if node_entry is not None else None
+
         return {
             "node": name,
-            "state": node_state(job.state.nodes.get(name), heard),
-            "closed": cluster.closed(seen) if seen is not None else "",
+            "state": node_state(job.state.nodes.get(name), live_node),
+            "closed": cluster.closed(node_entry) if node_entry is not None else "",
             "faults": len(conduct.strikes) if conduct is not None else 0,
-            "heard_s": round(max(0.0, now - seen.came), 3) if seen is not None else None,
+            "heard_s": round(max(0.0, now - node_entry.came), 3) if node_entry is not None else None,
             "host": vitals.host,
             "cores": vitals.cores,
             "load1": round(vitals.load1, 2),
@@ -128,8 +143,8 @@ class DashboardFeed:
 
 def _planned(job: JobRecord, node: str) -> int:
     """Return the node's rank count as reported, else from the job file, else 0."""
-    result = job.state.current.ranks.get(node, 0) if job.state.current is not None else 0
-    return result or (job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else 0)
+    reported_ranks = job.state.current.ranks.get(node, 0) if job.state.current is not None else 0
+    return reported_ranks or (job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else 0)
 
 
 def _to_json(value: LiveUpdate | JobHistory) -> str:

@@ -39,29 +39,31 @@ class Diagnostics:
         self._last = 0
 
     async def ask(self, python: str, workdir: str, folder: str, within_s: float) -> PendingRequest:
-        """Waits until all have answered, or for `within_s`."""
+        """Ask every connected agent for its diagnostics. Wait until all have answered, or for `within_s`."""
         self._last += 1
         number = self._last
-        one = PendingRequest(set(self._cluster.links))
-        self._rounds[number] = one
+        request = PendingRequest(set(self._cluster.links))
+        self._rounds[number] = request
+
         try:
             for link in list(self._cluster.links.values()):
                 link.send(Examine(number, python, workdir, folder))
-            if one.asked:
-                await asyncio.wait_for(one.complete.wait(), within_s)
+            if request.asked:
+                await asyncio.wait_for(request.complete.wait(), within_s)
         except TimeoutError:
             pass  # nodes that did not answer are reported as silent
         finally:
             del self._rounds[number]
-        return one
+        return request
 
     def take(self, node: str, report: Examined) -> None:
-        one = self._rounds.get(report.number)
-        if one is None or node not in one.asked:
+        """Record a node's answer, and how far its clock is ahead of ours."""
+        request = self._rounds.get(report.number)
+        if request is None or node not in request.asked:
             return
-        one.answers[node] = {**report.facts, "clock_ahead_s": round(report.at - time.time(), 3)}
-        if one.asked <= set(one.answers):
-            one.complete.set()
+        request.answers[node] = {**report.facts, "clock_ahead_s": round(report.at - time.time(), 3)}
+        if request.asked <= set(request.answers):
+            request.complete.set()
 
 
 class ExamineBody(RequestBody):
@@ -90,8 +92,8 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
     async def examine(body: ExamineBody | None = None) -> NodeDiagnostics:
         """Run diagnostics on all connected nodes. `silent` lists those that did not answer in time."""
         body = body or ExamineBody()
-        one = await diagnostics.ask(body.python, body.workdir, body.folder, body.within_s)
-        return {"nodes": one.answers, "silent": sorted(one.asked - set(one.answers))}
+        request = await diagnostics.ask(body.python, body.workdir, body.folder, body.within_s)
+        return {"nodes": request.answers, "silent": sorted(request.asked - set(request.answers))}
 
     @router.post("/check")
     async def check_nodes(body: CheckBody | None = None) -> NodeCheckResult:
@@ -103,6 +105,7 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
             for name in sorted(cluster.links.keys() - busy)
             if (report := cluster.table.nodes[name].report) is not None
         ]
+
         check = NodeCheck(cluster, idle, CheckSettings(body.timeout_s, python=body.python, workdir=body.workdir))
         cluster.node_checks.requested.add(check)
         try:
@@ -110,6 +113,7 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
                 await asyncio.sleep(_POLL_S)
         finally:
             cluster.node_checks.requested.discard(check)
+
         return {
             "passed": verdict.passed,
             "faulty": verdict.faulty,

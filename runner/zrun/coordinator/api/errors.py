@@ -39,9 +39,9 @@ def install(app: "FastAPI") -> None:
 
     @app.exception_handler(HTTPException)
     async def http_error(_request: Request, error: HTTPException) -> JSONResponse:
-        built = error_response(error.status_code, str(error.detail))
-        built.headers.update(error.headers or {})
-        return built
+        response = error_response(error.status_code, str(error.detail))
+        response.headers.update(error.headers or {})
+        return response
 
     @app.exception_handler(ClientDisconnect)
     async def disconnect(_request: Request, _error: ClientDisconnect) -> JSONResponse:

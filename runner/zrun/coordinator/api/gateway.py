@@ -42,11 +42,15 @@ class LockedOut:
 
     def nodes(self, name: str) -> list[str]:
         """Return the nodes that wanted to join a job of this name."""
-        return sorted(node for node, wanted in self._nodes.items() if wanted == name)
+        return sorted(node for node, job_name in self._nodes.items() if job_name == name)
 
 
 class Gateway:
-    """`open_paths` need no token. `host` and `aliases` are the names to accept in the Host header."""
+    """Serves agents and launches at once, and holds other requests back until the full API has been imported.
+
+    That import is slow, so main.py makes it in a thread: at the start or, in an embedded coordinator, once `wanted` is
+    set. `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
+    """
 
     def __init__(
         self, commands: Commands, keys: Keys, host: str, open_paths: Iterable[str] = (), aliases: Iterable[str] = ()
@@ -56,13 +60,16 @@ class Gateway:
         self.keys = keys
         self.admission = Admission(cluster, keys)
         self.rate_limiter = AuthRateLimiter(cluster.log)
+
         self.wanted = asyncio.Event()
         self.mounted = asyncio.Event()
         self.launches: dict[str, Gateway] = {}
         """The gateways of the launches that this process serves for the job's command, by their ids."""
+
         self._api: ASGIApp | None = None
         self._launch_routes = serve_launch(commands, self._pass_to_api)
         self._agents = agents_endpoint(cluster, self.admission)
+
         self._auth = AuthMiddleware(self.route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
         self._auth.accepts_agent_token = self.admission.accepts_agent_token
         self.locked_out = LockedOut()

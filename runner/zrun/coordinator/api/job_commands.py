@@ -58,7 +58,7 @@ class ResumeBody(RequestBody):
 
 def job_commands_router(commands: Commands) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["commands"], route_class=DocumentedRoute)
-    found = job_finder(commands.cluster)
+    requested_job = job_finder(commands.cluster)
     send_command = partial(accept_command, commands)
 
     @router.post("", status_code=201)
@@ -67,36 +67,42 @@ def job_commands_router(commands: Commands) -> APIRouter:
         return {"job": record.id, "state": record.state.state, "reason": record.state.reason}
 
     @router.post("/{job}/stop", status_code=202)
-    async def stop(request: Request, record: JobRecord = found, body: StopBody | None = None) -> CommandAccepted:
+    async def stop(
+        request: Request, record: JobRecord = requested_job, body: StopBody | None = None
+    ) -> CommandAccepted:
         """Stop the job after saving a checkpoint, or immediately with `now`."""
         return await send_command(request, record, "stop_now" if body and body.now else "stop", options=_options(body))
 
     @router.post("/{job}/restart", status_code=202)
-    async def restart(request: Request, record: JobRecord = found) -> CommandAccepted:
+    async def restart(request: Request, record: JobRecord = requested_job) -> CommandAccepted:
         return await send_command(request, record, "restart")
 
     @router.post("/{job}/resume", status_code=202)
-    async def resume(request: Request, record: JobRecord = found, body: ResumeBody | None = None) -> CommandAccepted:
+    async def resume(
+        request: Request, record: JobRecord = requested_job, body: ResumeBody | None = None
+    ) -> CommandAccepted:
         body = body or ResumeBody()
         return await send_command(request, record, "resume", options=body.options, secrets=body.secrets)
 
     @router.post("/{job}/save", status_code=202)
-    async def save(request: Request, record: JobRecord = found) -> CommandAccepted:
+    async def save(request: Request, record: JobRecord = requested_job) -> CommandAccepted:
         return await send_command(request, record, "save")
 
     @router.post("/{job}/preempt", status_code=202)
-    async def preempt(request: Request, record: JobRecord = found, body: PreemptBody | None = None) -> CommandAccepted:
+    async def preempt(
+        request: Request, record: JobRecord = requested_job, body: PreemptBody | None = None
+    ) -> CommandAccepted:
         within_s = body.within_s if body else None
         return await send_command(request, record, "preempt", within_s=within_s, options=_options(body))
 
     @router.post("/{job}/stacks", status_code=202)
-    async def stacks(record: JobRecord = found) -> StacksRequested:
+    async def stacks(record: JobRecord = requested_job) -> StacksRequested:
         """Request stack dumps of all ranks. GET the same path shortly afterwards to read them."""
         name = datetime.now(UTC).strftime("%Y%m%d-%H%M%S-%f")[:-3]
-        asked = request_stacks(commands.cluster, record.id, str(folder_of(record.folder) / name))
-        if not asked:
+        nodes = request_stacks(commands.cluster, record.id, str(folder_of(record.folder) / name))
+        if not nodes:
             raise ConflictError(f"no node of {record.id} is connected", f"zrun status {record.id}")
-        return {"job": record.id, "taken": name, "nodes": asked}
+        return {"job": record.id, "taken": name, "nodes": nodes}
 
     return router
 

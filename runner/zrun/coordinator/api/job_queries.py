@@ -64,7 +64,7 @@ def job_finder(cluster: ClusterState) -> Any:
 
 def job_queries_router(cluster: ClusterState) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["queries"], route_class=DocumentedRoute)
-    found = job_finder(cluster)
+    requested_job = job_finder(cluster)
 
     @router.get("")
     async def jobs(
@@ -84,7 +84,7 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
         return {"jobs": [job.summary() for job in newest[skip : skip + limit]], "total": len(newest)}
 
     @router.get("/{job}")
-    async def status(record: JobRecord = found) -> StatusResponse:
+    async def status(record: JobRecord = requested_job) -> StatusResponse:
         """Return the job's status.
 
         `secrets_missing` lists secrets lost in a coordinator restart; supply them on resume.
@@ -92,68 +92,79 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
         return job_status(record)
 
     @router.get("/{job}/incidents")
-    async def incidents(record: JobRecord = found) -> IncidentList:
-        return {"job": record.id, "incidents": [record.views.incident(i.number) for i in record.state.incidents]}
+    async def incidents(record: JobRecord = requested_job) -> IncidentList:
+        return {
+            "job": record.id,
+            "incidents": [record.views.incident(incident.number) for incident in record.state.incidents],
+        }
 
     @router.get("/{job}/incidents/{number}")
     async def incident(
-        number: Annotated[int, InPath(ge=1, le=LARGEST_NUMBER)], record: JobRecord = found
+        number: Annotated[int, InPath(ge=1, le=LARGEST_NUMBER)], record: JobRecord = requested_job
     ) -> IncidentReport:
         """Return one incident with its evidence."""
         if number > len(record.state.incidents):
             raise NotFoundError(f"{record.id} has no incident {number}", f"`zrun incidents {record.id}` lists them")
-        taken = await asyncio.to_thread(stacks.evidence, record.folder.incident(number))
-        result = evidence_texts(record.state.incidents[number - 1])
-        on_disk = record.folder.incident(number) / "roll-call.txt"
-        written = await asyncio.to_thread(stacks.text_of, on_disk)
-        result["roll_call"] = written or result["roll_call"]
-        return cast("IncidentReport", {**record.views.incident(number), "job": record.id, **result, **taken})
+
+        stack_evidence = await asyncio.to_thread(stacks.evidence, record.folder.incident(number))
+        texts = evidence_texts(record.state.incidents[number - 1])
+        # The file also has each rank's state when the incident was opened, which the journal lacks.
+        roll_call_file = record.folder.incident(number) / "roll-call.txt"
+        stored_roll_call = await asyncio.to_thread(stacks.text_of, roll_call_file)
+        texts["roll_call"] = stored_roll_call or texts["roll_call"]
+        return cast("IncidentReport", {**record.views.incident(number), "job": record.id, **texts, **stack_evidence})
 
     @router.get("/{job}/stacks")
-    async def newest_stacks(record: JobRecord = found, or_none: bool = False) -> StackCapture:
+    async def newest_stacks(record: JobRecord = requested_job, or_none: bool = False) -> StackCapture:
         """Return the latest captured stacks, grouping identical ones.
 
         If there are none, the response is 404, or with `or_none` has a null `taken`.
         """
-        taken = await asyncio.to_thread(stacks.newest, record.folder)
-        if taken is None and or_none:
+        capture = await asyncio.to_thread(stacks.newest, record.folder)
+        if capture is None and or_none:
             return {"job": record.id, "taken": None, "ranks": {}, "groups": []}
-        if taken is None:
+        if capture is None:
             raise NotFoundError(f"no stacks of {record.id} have been captured", "POST to this path to capture them")
-        return cast("StackCapture", {"job": record.id, **taken})
+        return cast("StackCapture", {"job": record.id, **capture})
 
-    _add_history(router, found)
-    _add_logs(router, found)
+    _add_history(router, requested_job)
+    _add_logs(router, requested_job)
     return router
 
 
-def _add_history(router: APIRouter, found: Any) -> None:
+def _add_history(router: APIRouter, requested_job: Any) -> None:
     @router.get("/{job}/checkpoints")
-    async def checkpoints(record: JobRecord = found) -> CheckpointList:
+    async def checkpoints(record: JobRecord = requested_job) -> CheckpointList:
         """List the contents of the checkpoint directory, newest first."""
         folder = parse_location(record.spec.checkpoint.dir, record.folder.root)
         stored = await asyncio.to_thread(scan, folder)
         rows = [
-            {"step": one.step, "state": one.state, "reason": one.reason, "tier": "disk", "name": one.path.name}
-            | {key: getattr(one.manifest, key, None) for key in _MANIFEST_KEYS}
-            for one in stored
+            {
+                "step": checkpoint.step,
+                "state": checkpoint.state,
+                "reason": checkpoint.reason,
+                "tier": "disk",
+                "name": checkpoint.path.name,
+            }
+            | {key: getattr(checkpoint.manifest, key, None) for key in _MANIFEST_KEYS}
+            for checkpoint in stored
         ]
         return cast("CheckpointList", {"job": record.id, "checkpoints": rows})
 
     @router.get("/{job}/events")
     async def events(
-        record: JobRecord = found, tail: Tail = 200, after: Annotated[int, Query(ge=0, le=2**62)] = 0
+        record: JobRecord = requested_job, tail: Tail = 200, after: Annotated[int, Query(ge=0, le=2**62)] = 0
     ) -> EventList:
         """List events and decisions, oldest first. `after` skips those up to that event number."""
         return {"job": record.id, "events": await asyncio.to_thread(_events, record, tail, after)}
 
     @router.get("/{job}/describe")
-    async def describe(request: Request, record: JobRecord = found) -> JobDescription:
+    async def describe(request: Request, record: JobRecord = requested_job) -> JobDescription:
         return record.views.describe(record.shown_spec if is_for_viewer(request.scope) else record.spec)
 
     @router.get("/{job}/batches")
     async def batches(
-        record: JobRecord = found,
+        record: JobRecord = requested_job,
         step: Annotated[int | None, Query(ge=1, le=2**62)] = None,
         batch: Annotated[str | None, Query(max_length=80)] = None,
     ) -> BatchContents:
@@ -163,10 +174,10 @@ def _add_history(router: APIRouter, found: Any) -> None:
         return cast("BatchContents", {"job": record.id, **await asyncio.to_thread(_batch, record, step, batch)})
 
 
-def _add_logs(router: APIRouter, found: Any) -> None:
+def _add_logs(router: APIRouter, requested_job: Any) -> None:
     @router.get("/{job}/logs")
     async def read_logs(
-        record: JobRecord = found,
+        record: JobRecord = requested_job,
         attempt: Attempt = None,
         rank: Annotated[str | None, Query(pattern=r"^\d{1,6}(,\d{1,6})*$", max_length=8000)] = None,
         stream: Literal["stdout", "stderr"] | None = None,
@@ -184,7 +195,7 @@ def _add_logs(router: APIRouter, found: Any) -> None:
         With `follow`, the response has a cursor. Pass it as `after` to get newer lines, including those of later
         attempts unless `attempt` is set.
         """
-        wanted = Filter(
+        line_filter = Filter(
             frozenset(int(r) for r in rank.split(",")) if rank else None,
             node,
             level,
@@ -193,8 +204,8 @@ def _add_logs(router: APIRouter, found: Any) -> None:
             stream,
             logs.LONGEST_MATCH,
         )
-        asked = logs.LogQuery(tail, attempt, first_error, follow, after)
-        return await asyncio.to_thread(_lines, record, asked, wanted)
+        query = logs.LogQuery(tail, attempt, first_error, follow, after)
+        return await asyncio.to_thread(_lines, record, query, line_filter)
 
 
 def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, Any]:
@@ -203,21 +214,28 @@ def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, 
     return look_up(record.folder, checkpoints, list(record.state.quarantined), step=step, batch=batch, latest=latest)
 
 
-def _lines(record: JobRecord, asked: logs.LogQuery, wanted: Filter) -> LogLines:
-    attempt = files.select_attempt(record.folder, asked.attempt)
-    verdicts = [i.verdict for i in record.state.incidents if i.attempt == attempt and i.verdict is not None]
-    result = logs.query_logs(record.folder, asked, wanted, {v.rank for v in verdicts if v.rank is not None})
-    return cast("LogLines", {"job": record.id, **result, "lines": encodable(record.redactor.value(result["lines"]))})
+def _lines(record: JobRecord, query: logs.LogQuery, line_filter: Filter) -> LogLines:
+    attempt = files.select_attempt(record.folder, query.attempt)
+    verdicts = [
+        incident.verdict
+        for incident in record.state.incidents
+        if incident.attempt == attempt and incident.verdict is not None
+    ]
+    page = logs.query_logs(
+        record.folder, query, line_filter, {verdict.rank for verdict in verdicts if verdict.rank is not None}
+    )
+    return cast("LogLines", {"job": record.id, **page, "lines": encodable(record.redactor.value(page["lines"]))})
 
 
 def _events(record: JobRecord, tail: int, after: int) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = []
+    newest_first: list[dict[str, Any]] = []
     for line in logs.read_backwards(record.folder.events):
+        # An event's line has its number as `n`. A decision's line names the event that caused it.
         number = line.get("n", line.get("because"))
-        if len(found) >= tail or (isinstance(number, int) and number <= after):
+        if len(newest_first) >= tail or (isinstance(number, int) and number <= after):
             break
-        found.append(line)
-    view: list[dict[str, Any]] = encodable(found[::-1])
+        newest_first.append(line)
+    view: list[dict[str, Any]] = encodable(newest_first[::-1])
     return view
 
 

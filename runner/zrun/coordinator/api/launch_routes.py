@@ -66,8 +66,8 @@ async def accept_command(
     commands: Commands, request: Request, record: JobRecord, what: str, **more: Any
 ) -> "CommandAccepted":
     """Journal a command, and return the body of the response. Raises ZrunError."""
-    n = await commands.execute(record, what, _who(request), **more)
-    return {"job": record.id, "event": n, "state": record.state.state, "reason": record.state.reason}
+    event_number = await commands.execute(record, what, _who(request), **more)
+    return {"job": record.id, "event": event_number, "state": record.state.state, "reason": record.state.reason}
 
 
 def _who(request: Request) -> str:
@@ -90,7 +90,7 @@ def _has_short_json(request: Request) -> bool:
 
 
 async def _execute(commands: Commands, request: Request, record: JobRecord, what: str, text: bytes) -> Response | None:
-    """Return None if the body is not one that a launch sends."""
+    """Carry out the command `what` and return the response, or None if the body is not one that a launch sends."""
     try:
         body = msgspec.json.decode(text, type=_Body)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -99,6 +99,7 @@ async def _execute(commands: Commands, request: Request, record: JobRecord, what
         return None
     if body.signal is not None and (body.signal not in CATCHABLE_SIGNALS or what == "save"):
         return None
+
     options = {"signal": body.signal} if body.signal else {}
     what = "stop_now" if body.now is True else what
     try:
@@ -114,6 +115,7 @@ def _json_response(value: Any, status: int) -> Response:
 
 
 def _replay(body: bytes, receive: Receive) -> Receive:
+    """Return a `receive` that delivers the consumed body once more, so that the full API can still read it."""
     unread: list[Message] = [{"type": "http.request", "body": body}]
 
     async def replaying() -> Message:

@@ -1,4 +1,8 @@
-"""Shows the launches of a command at the address of the command's coordinator, so that one dashboard has them all."""
+"""Shows the launches of a command at the address of the command's coordinator, so that one dashboard has them all.
+
+If a job's command is a shell script, each torchrun in it is a *launch*: a job of its own, served by the same process.
+The gateway asks here which of them a request is meant for.
+"""
 
 from typing import Final
 from urllib.parse import parse_qs
@@ -17,7 +21,7 @@ def choose_launch(scope: Scope, launches: list[str]) -> str | None:
         return None
     if scope["path"] == _JOBS:
         return launches[-1]
-    named = parse_qs(scope["query_string"].decode("latin-1")).get("job", [])
+    requested_jobs = parse_qs(scope["query_string"].decode("latin-1")).get("job", [])
     if scope["path"].startswith(f"{_JOBS}/"):
-        named = [scope["path"].split("/")[3]]
-    return next((job for job in reversed(launches) if job in named), None)
+        requested_jobs = [scope["path"].split("/")[3]]
+    return next((job for job in reversed(launches) if job in requested_jobs), None)

@@ -82,21 +82,28 @@ def _states(jobs: list[JobRecord]) -> Iterator[Metric]:
 def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
     step = _gauge("zrun_job_step", "Newest step that all ranks have completed.")
     attempt = _gauge("zrun_job_attempt", "Newest attempt.")
-    good = _gauge("zrun_job_goodput_ratio", "Fraction of time since submission spent on steps that were not lost.")
-    saved = _gauge("zrun_job_checkpoint_step", "Newest step with a checkpoint on disk.")
-    failed = CounterMetricFamily("zrun_job_save_failures", "Checkpoints that could not be saved.", labels=["job_id"])
-    still = _gauge("zrun_job_no_progress_seconds", "Time for which all ranks have been stalled; 0 if one advances.")
+    goodput_ratio = _gauge(
+        "zrun_job_goodput_ratio", "Fraction of time since submission spent on steps that were not lost."
+    )
+    checkpoint_step = _gauge("zrun_job_checkpoint_step", "Newest step with a checkpoint on disk.")
+    save_failures = CounterMetricFamily(
+        "zrun_job_save_failures", "Checkpoints that could not be saved.", labels=["job_id"]
+    )
+    no_progress = _gauge(
+        "zrun_job_no_progress_seconds", "Time for which all ranks have been stalled; 0 if one advances."
+    )
+
     for job in jobs:
         standstill = job.views.standstill.latest
-        still.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
+        no_progress.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
         if (share := goodput(job.state, now, 0, standstill, job.series.saves.seconds)) is not None:
-            good.add_metric([job.id], share)
-        if steps := [one.step for one in list(job.state.checkpoints) if one.tier == "disk"]:
-            saved.add_metric([job.id], max(steps))
-        failed.add_metric([job.id], len(job.state.save_failures))
-    yield from (step, attempt, good, saved, failed, still)
+            goodput_ratio.add_metric([job.id], share)
+        if steps := [checkpoint.step for checkpoint in list(job.state.checkpoints) if checkpoint.tier == "disk"]:
+            checkpoint_step.add_metric([job.id], max(steps))
+        save_failures.add_metric([job.id], len(job.state.save_failures))
+    yield from (step, attempt, goodput_ratio, checkpoint_step, save_failures, no_progress)
 
 
 def _faults(jobs: list[JobRecord]) -> Iterator[Metric]:
@@ -109,33 +116,35 @@ def _faults(jobs: list[JobRecord]) -> Iterator[Metric]:
         "zrun_job_recovery_seconds", "Time from an incident to the next step.", labels=["job_id"]
     )
     lost = CounterMetricFamily("zrun_job_steps_lost", "Completed steps that had to be repeated.", labels=["job_id"])
+
     for job in jobs:
-        known = list(job.state.incidents)
-        real = [one for one in known if not one.suspicion]
+        all_incidents = list(job.state.incidents)
+        confirmed_incidents = [incident for incident in all_incidents if not incident.suspicion]
         restarts.add_metric([job.id], job.state.restarts)
-        counts = Counter(one.fault for one in real)
+        counts = Counter(incident.fault for incident in confirmed_incidents)
         for fault in FaultClass:  # export zeros: increase() misses a counter that first appears as 1
             incidents.add_metric([job.id, fault.value], counts[fault])
-        suspected.add_metric([job.id], any(one.suspicion and one.open for one in known))
+        suspected.add_metric([job.id], any(incident.suspicion and incident.open for incident in all_incidents))
+
         for family, values in (
-            (detected, [one.detected_s for one in real]),
-            (recovered, [one.recovered_s for one in real]),
+            (detected, [incident.detected_s for incident in confirmed_incidents]),
+            (recovered, [incident.recovered_s for incident in confirmed_incidents]),
         ):
-            seconds = [one for one in values if one is not None]
+            seconds = [duration_s for duration_s in values if duration_s is not None]
             family.add_metric([job.id], len(seconds), sum(seconds))
-        lost.add_metric([job.id], sum(one.steps_lost or 0 for one in real))
+        lost.add_metric([job.id], sum(incident.steps_lost or 0 for incident in confirmed_incidents))
     yield from (restarts, incidents, suspected, detected, recovered, lost)
 
 
 def _stragglers(jobs: list[JobRecord]) -> Iterator[Metric]:
-    slow = _gauge("zrun_job_straggling", "Fraction of time that ranks wait for a straggler.")
-    who = _gauge("zrun_straggler_slowdown", "How many times as slow as its peers a straggler is.", "node", "who")
+    waiting_share = _gauge("zrun_job_straggling", "Fraction of time that ranks wait for a straggler.")
+    slowdown = _gauge("zrun_straggler_slowdown", "How many times as slow as its peers a straggler is.", "node", "who")
     for job in jobs:
-        found = list(job.watch.stragglers.now) if not job.state.over else []
-        slow.add_metric([job.id], max((one.lost for one in found), default=0.0))
-        for one in found:
-            who.add_metric([job.id, one.node, one.who], one.factor)
-    yield from (slow, who)
+        stragglers = list(job.watch.stragglers.now) if not job.state.over else []
+        waiting_share.add_metric([job.id], max((straggler.lost for straggler in stragglers), default=0.0))
+        for straggler in stragglers:
+            slowdown.add_metric([job.id, straggler.node, straggler.who], straggler.factor)
+    yield from (waiting_share, slowdown)
 
 
 def _time(jobs: list[JobRecord]) -> Iterator[Metric]:
@@ -144,17 +153,21 @@ def _time(jobs: list[JobRecord]) -> Iterator[Metric]:
         "An average rank's time since the attempt's first step, by part. A wait that cannot be seen has no series.",
         labels=["job_id", "part"],
     )
-    found = _gauge("zrun_job_findings", "Current findings, such as a wait for data or a slowdown.", "code")
+    findings = _gauge("zrun_job_findings", "Current findings, such as a wait for data or a slowdown.", "code")
+
     for job in jobs:
         if (account := job.watch.mean_account(job.state.attempt)) is not None:
             for part, seconds in account.seconds().items():
                 if part not in account.unseen():
                     spent.add_metric([job.id, part], seconds)
+
         records = [] if job.state.over else list(job.state.findings.values())
-        current = Counter(one.finding.code for one in records if not one.over and one.attempt == job.state.attempt)
+        current = Counter(
+            record.finding.code for record in records if not record.over and record.attempt == job.state.attempt
+        )
         for code, count in current.items():
-            found.add_metric([job.id, code], count)
-    yield from (spent, found)
+            findings.add_metric([job.id, code], count)
+    yield from (spent, findings)
 
 
 def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterator[Metric]:
@@ -164,20 +177,22 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
     ranks = _gauge("zrun_node_ranks", "Ranks of the job on the node.", "node")
     age = _gauge("zrun_node_worst_rank_age_seconds", "Time since the most stalled rank made progress.", "node")
     step = _gauge("zrun_node_worst_rank_step_seconds", "Latest step time of the node's slowest rank.", "node")
+
     live = {job.id: job.state.attempt for job in jobs if not job.state.over}
-    for seen in nodes:
-        if not seen.connected and now - seen.came > FORGET_AFTER_S:
+    for node_entry in nodes:
+        if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
             continue
-        if not seen.connected and seen.report is not None and WORKLOAD in seen.report.labels:
+        if not node_entry.connected and node_entry.report is not None and WORKLOAD in node_entry.report.labels:
             continue  # pods end with their job, which is no reason for an alert
-        up.add_metric([seen.node], seen.connected)
-        heard.add_metric([seen.node], max(0.0, now - seen.came))
-        if seen.vitals.memory_bytes:
-            free.add_metric([seen.node], seen.vitals.memory_free_bytes)
-        for job, values in _worst(seen, live).items():
-            ranks.add_metric([job, seen.node], values.ranks)
-            age.add_metric([job, seen.node], values.age_s + max(0.0, now - seen.came))
-            step.add_metric([job, seen.node], values.step_s)
+
+        up.add_metric([node_entry.node], node_entry.connected)
+        heard.add_metric([node_entry.node], max(0.0, now - node_entry.came))
+        if node_entry.vitals.memory_bytes:
+            free.add_metric([node_entry.node], node_entry.vitals.memory_free_bytes)
+        for job, worst_rank in _worst(node_entry, live).items():
+            ranks.add_metric([job, node_entry.node], worst_rank.ranks)
+            age.add_metric([job, node_entry.node], worst_rank.age_s + max(0.0, now - node_entry.came))
+            step.add_metric([job, node_entry.node], worst_rank.step_s)
     yield from (up, heard, free, ranks, age, step)
 
 
@@ -188,14 +203,16 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
     limit = _gauge("zrun_node_worst_rank_open_files_limit", "That process's limit.", "node")
     shm = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
     size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
+
     live = {job.id: job.state.attempt for job in jobs if not job.state.over}
-    for seen in nodes:
-        report = seen.report if seen.connected else None
+    for node_entry in nodes:
+        report = node_entry.report if node_entry.connected else None
         for job in report.jobs if report is not None else ():
-            usage = seen.usage(job, live[job]) if job in live else None
+            usage = node_entry.usage(job, live[job]) if job in live else None
             if usage is None or not usage.ranks:
                 continue
-            labels = [job, seen.node]
+
+            labels = [job, node_entry.node]
             host.add_metric(labels, max(rank.host_bytes for rank in usage.ranks))
             if on_gpus := [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]:
                 gpu.add_metric(labels, max(on_gpus))
@@ -216,22 +233,24 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
     busy = gauge("zrun_node_gpu_utilization_ratio", "Mean utilization of the node's GPUs.")
     used = gauge("zrun_node_gpu_memory_used_bytes", "Memory in use on all of the node's GPUs.")
     total = gauge("zrun_node_gpu_memory_bytes", "Memory of all of the node's GPUs.")
-    for seen in list(cluster.table.nodes.values()):
-        if not seen.connected and now - seen.came > FORGET_AFTER_S:
+
+    for node_entry in list(cluster.table.nodes.values()):
+        if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
             continue
-        quarantined.add_metric([seen.node], bool(cluster.roster.closed(seen.node, now)))
-        problem.add_metric([seen.node], bool(seen.vitals.hardware_problem))
-        if gpus := seen.vitals.gpu_readings if seen.connected else ():
-            used.add_metric([seen.node], sum(gpu.memory_used_bytes for gpu in gpus))
-            total.add_metric([seen.node], sum(gpu.memory_bytes for gpu in gpus))
+        quarantined.add_metric([node_entry.node], bool(cluster.roster.closed(node_entry.node, now)))
+        problem.add_metric([node_entry.node], bool(node_entry.vitals.hardware_problem))
+        if gpus := node_entry.vitals.gpu_readings if node_entry.connected else ():
+            used.add_metric([node_entry.node], sum(gpu.memory_used_bytes for gpu in gpus))
+            total.add_metric([node_entry.node], sum(gpu.memory_bytes for gpu in gpus))
         if rates := [gpu.utilization for gpu in gpus if gpu.utilization is not None]:
-            busy.add_metric([seen.node], sum(rates) / len(rates))
+            busy.add_metric([node_entry.node], sum(rates) / len(rates))
     yield from (problem, quarantined, busy, used, total)
 
 
-def _worst(seen: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:
+def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:
+    """Return, by job, the worst values among the node's ranks. `live` maps each live job to its attempt."""
     found: dict[str, RowSummary] = {}
-    report = seen.report
+    report = node_entry.report
     for job, job_report in report.jobs.items() if report is not None else ():
         if live.get(job) == job_report.attempt:
             with contextlib.suppress(ValueError):  # rows from an incompatible agent

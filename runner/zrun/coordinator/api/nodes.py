@@ -27,7 +27,7 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
     @router.get("")
     async def nodes() -> ClusterNodeList:
         """List nodes. `state` is ok, closed (not schedulable; see `reason`) or away (disconnected)."""
-        return {"nodes": [_describe_node(cluster, seen) for _, seen in sorted(cluster.table.nodes.items())]}
+        return {"nodes": [_describe_node(cluster, node_entry) for _, node_entry in sorted(cluster.table.nodes.items())]}
 
     @router.post("/join-token", status_code=201)
     async def join_token(body: JoinBody | None = None) -> JoinToken:
@@ -61,17 +61,17 @@ def lease_router(cluster: Cluster) -> APIRouter:
     return router
 
 
-def _describe_node(cluster: ClusterState, seen: NodeEntry) -> ClusterNode:
+def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
     now = cluster.clock.now()
-    vitals = seen.vitals
-    conduct = cluster.roster.conduct.get(seen.node)
-    closed = cluster.closed(seen)
-    away = "" if seen.connected else seen.closed_because or "no report since the coordinator started"
+    vitals = node_entry.vitals
+    conduct = cluster.roster.conduct.get(node_entry.node)
+    closed = cluster.closed(node_entry)
+    away = "" if node_entry.connected else node_entry.closed_because or "no report since the coordinator started"
     return {
-        "node": seen.node,
+        "node": node_entry.node,
         "state": "away" if away else "closed" if closed else "ok",
         "reason": away or closed,
-        "jobs": sorted(job for job in cluster.shares.get(seen.node, ()) if job in cluster.live),
+        "jobs": sorted(job for job in cluster.shares.get(node_entry.node, ()) if job in cluster.live),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),
         "cores": vitals.cores,
@@ -85,11 +85,13 @@ def _describe_node(cluster: ClusterState, seen: NodeEntry) -> ClusterNode:
 def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
     """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node."""
     record = cluster.live.get(job)
-    seen = cluster.table.nodes.get(node)
+    node_entry = cluster.table.nodes.get(node)
     heard = record.journaled.heard.get(node) if record is not None else None
-    if seen is None or heard is None or not seen.boot == heard.boot == boot:
+    if node_entry is None or heard is None or not node_entry.boot == heard.boot == boot:
         return False
-    if seen.renewed < seen.heard:
+
+    # Only the first renewal since the agent's last report is logged.
+    if node_entry.renewed < node_entry.heard:
         cluster.log.warning("agent stalled", node=node, why="its shim is renewing the lease")
-    seen.renewed = cluster.silence.now
+    node_entry.renewed = cluster.silence.now
     return True

@@ -49,6 +49,7 @@ class DocumentedApp(FastAPI):
         components["schemas"] |= _build_model_schemas()
         for unused in ("HTTPValidationError", "ValidationError"):  # errors.py replaces FastAPI's format for 422
             components["schemas"].pop(unused, None)
+
         error = _json_content(responses.ErrorResponse)
         for path, operations in document["paths"].items():
             for operation in operations.values():

@@ -21,6 +21,7 @@ from zrun.wire.order import Stacks
 from zrun.wire.profile import PENDING, Profile, ProfileRequest
 
 _KEPT: Final = 64
+"""The number of requests that are remembered for each job."""
 
 
 class ProfileBody(RequestBody):
@@ -30,23 +31,24 @@ class ProfileBody(RequestBody):
 
 def profiles_router(cluster: Cluster) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["commands"], route_class=DocumentedRoute)
-    found = job_finder(cluster)
+    requested_job = job_finder(cluster)
 
     @router.post("/{job}/profile", status_code=202)
-    async def request_profile(record: JobRecord = found, body: ProfileBody | None = None) -> ProfileStatus:
+    async def request_profile(record: JobRecord = requested_job, body: ProfileBody | None = None) -> ProfileStatus:
         """Have a rank record its next steps with torch.profiler. GET the same path with `name` for the result."""
         body = body or ProfileBody()
         node = _node_of(cluster, record, body.rank)
         name = f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"
         into = str(record.folder.root / "profiles" / name)
         cluster.links[node].send(Stacks(record.id, into, ProfileRequest(name, body.rank, body.steps)))
+
         record.profiles[name] = Profile(name, body.rank, node, "asked")
         if len(record.profiles) > _KEPT:
             del record.profiles[next(iter(record.profiles))]
         return _status(record.profiles[name])
 
     @router.get("/{job}/profile")
-    async def read_profile(name: str, record: JobRecord = found) -> ProfileStatus:
+    async def read_profile(name: str, record: JobRecord = requested_job) -> ProfileStatus:
         """Return the state of a request, with the top operators once it is `done`."""
         if name not in record.profiles:
             raise NotFoundError(f"the coordinator knows no profile {name} of {record.id}", "ask for a new one")
@@ -70,6 +72,7 @@ def _node_of(cluster: Cluster, record: JobRecord, rank: int) -> str:
     is_running = current is not None and record.state.stage in TRAINING
     by_node = cluster.table.rows(record.id, current.number, current.nodes) if current and is_running else None
     nodes = {row.rank: node for node, rows in (by_node or {}).items() for row in rows}
+
     if nodes and rank not in nodes:
         raise ConflictError(f"{record.id} has no rank {rank}", f"its ranks are 0 to {max(nodes)}")
     if nodes.get(rank) not in cluster.links:

@@ -15,6 +15,7 @@ from zrun.core.run_dir import RunFolder
 LARGEST_TEXT: Final = 256 << 10
 _RANK: Final = re.compile(r"rank-(\d+)(\.[a-z-]+)*")
 _TAKEN: Final = re.compile(r"\d{8}-\d{6}-\d{3}")
+"""The name of a capture's directory, which is the time of its request."""
 _ADDRESS: Final = re.compile(r"0x[0-9a-f]{4,}")
 
 
@@ -24,11 +25,11 @@ def folder_of(folder: RunFolder) -> Path:
 
 def newest(folder: RunFolder) -> dict[str, Any] | None:
     """Return the latest non-empty capture, or None."""
-    place = folder_of(folder)
-    if not _is_real_dir(place):
+    directory = folder_of(folder)
+    if not _is_real_dir(directory):
         return None
-    for name in sorted((e.name for e in place.iterdir() if _TAKEN.fullmatch(e.name)), reverse=True):
-        by_rank = read(place / name / "stacks") or read(place / name)
+    for name in sorted((entry.name for entry in directory.iterdir() if _TAKEN.fullmatch(entry.name)), reverse=True):
+        by_rank = read(directory / name / "stacks") or read(directory / name)
         if by_rank:
             return {"taken": name, "ranks": by_rank, "groups": groups(by_rank)}
     return None
@@ -40,31 +41,31 @@ def evidence(incident: Path) -> dict[str, Any]:
     return {"stacks": by_rank, "stack_groups": groups(by_rank)}
 
 
-def read(place: Path) -> dict[str, str]:
+def read(directory: Path) -> dict[str, str]:
     """Return stack text by rank, concatenating each rank's `rank-R…` files."""
-    found: dict[int, str] = {}
-    if not _is_real_dir(place):
+    texts: dict[int, str] = {}
+    if not _is_real_dir(directory):
         return {}
-    for entry in sorted(place.iterdir()):
+    for entry in sorted(directory.iterdir()):
         match = _RANK.fullmatch(entry.name)
         text = text_of(entry) if match else None
         if match and text:
             rank = int(match[1])
-            found[rank] = f"{found[rank]}\n{text}" if rank in found else text
-    return {str(rank): found[rank] for rank in sorted(found)}
+            texts[rank] = f"{texts[rank]}\n{text}" if rank in texts else text
+    return {str(rank): texts[rank] for rank in sorted(texts)}
 
 
 def groups(by_rank: dict[str, str]) -> list[StackGroup]:
     """Group identical stacks, largest group first, ignoring addresses and thread ids."""
-    same: dict[str, list[int]] = {}
+    ranks_by_stack: dict[str, list[int]] = {}
     for rank, text in by_rank.items():
-        same.setdefault(_ADDRESS.sub("0x…", text), []).append(int(rank))
-    ordered = sorted(same.items(), key=lambda item: (-len(item[1]), item[1]))
+        ranks_by_stack.setdefault(_ADDRESS.sub("0x…", text), []).append(int(rank))
+    ordered = sorted(ranks_by_stack.items(), key=lambda item: (-len(item[1]), item[1]))
     return [{"ranks": ranks, "stack": stack} for stack, ranks in ordered]
 
 
-def _is_real_dir(place: Path) -> bool:
-    return place.is_dir() and not place.is_symlink()
+def _is_real_dir(directory: Path) -> bool:
+    return directory.is_dir() and not directory.is_symlink()
 
 
 def text_of(path: Path) -> str | None:

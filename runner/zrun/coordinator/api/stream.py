@@ -11,7 +11,11 @@ EVERY_S: Final = 0.5
 
 
 class ChangeFeed:
-    """Tracks the version at which each job last changed."""
+    """Tracks the version at which each job last changed.
+
+    One counter serves all jobs. `touch` advances it, stamps the job with it and wakes the readers. Each reader
+    remembers the last version that it has sent, so nothing is queued for a slow one.
+    """
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}
@@ -48,6 +52,7 @@ class ChangeFeed:
         """Yield batches of (version, job) changed since `after`, for as long as `allowed()` is true."""
         if after > self._version:
             after = 0  # a version from before the coordinator restarted
+
         wake = asyncio.Event()
         self._readers.add(wake)
         interruptions = self._interruptions
@@ -60,6 +65,7 @@ class ChangeFeed:
                 if changed:
                     after = changed[-1][0]
                     yield changed
+
                 await wake.wait()
                 if not self._over:
                     await asyncio.sleep(EVERY_S)

@@ -1,4 +1,7 @@
-"""Confines a workload's token to its own jobs and nodes. server/tokens.py decides which routes it reaches at all."""
+"""Confines a workload's token to its own jobs and nodes. server/tokens.py decides which routes it reaches at all.
+
+A *workload* is the set of Kubernetes pods that run one job. Many share a coordinator, and none may control another.
+"""
 
 from pathlib import PurePosixPath
 from typing import Any
@@ -25,13 +28,16 @@ def workload_guard(cluster: ClusterState) -> Any:
 
 
 async def _is_own(cluster: ClusterState, workload: Workload, request: Request) -> bool:
-    named = {**request.query_params, **request.path_params}
+    """Return whether every job and node that the request names belongs to the workload."""
+    parameters = {**request.query_params, **request.path_params}
     if (job := request.path_params.get("job")) and (record := cluster.find(job)):
-        named["job"] = record.id
-    if "job" in named and not workload.owns_job(named["job"]):
+        parameters["job"] = record.id
+    if "job" in parameters and not workload.owns_job(parameters["job"]):
         return False
-    if "node" in named and "job" not in request.path_params and not workload.owns_node(named["node"]):
+    if "node" in parameters and "job" not in request.path_params and not workload.owns_node(parameters["node"]):
         return False
+
+    # A submission and a resume carry a job file, which decides on which nodes the job runs.
     path = request.scope["path"]
     if request.method != "POST" or not (path == "/api/jobs" or path.endswith("/resume")):
         return True

@@ -8,34 +8,42 @@ from zrun.wire.order import Ack
 
 
 class Dispatcher:
+    """Sends what the `OrderBook` holds for a node over that node's connection.
+
+    Nothing is queued for a disconnected node: it gets its latest order when it reports again. A job's *config* has its
+    job file, environment and secrets, and precedes the first order for that job on each connection.
+    """
+
     def __init__(self, state: ClusterState) -> None:
         self._state = state
 
     def acknowledge(self, node: str) -> None:
         """Acknowledge the node's latest report."""
         link = self._state.links.get(node)
-        seen = self._state.table.nodes[node]
-        if link is not None and seen.serial:
-            link.send(Ack(seen.boot, seen.serial))
+        node_entry = self._state.table.nodes[node]
+        if link is not None and node_entry.serial:
+            link.send(Ack(node_entry.boot, node_entry.serial))
         self._state.book.acked(node, self._state.clock.now())
 
     def send_order(self, node: str) -> None:
         """Send the latest order, if the agent incarnation that it targets is connected."""
         link = self._state.links.get(node)
-        seen = self._state.table.nodes.get(node)
-        if link is None or seen is None or not seen.serial:
+        node_entry = self._state.table.nodes.get(node)
+        if link is None or node_entry is None or not node_entry.serial:
             return
-        ids = set(self._state.book.nodes[node].jobs) if node in self._state.book.nodes else set()
-        jobs = [self._state.jobs[job] for job in ids if job in self._state.jobs]
+
+        job_ids = set(self._state.book.nodes[node].jobs) if node in self._state.book.nodes else set()
+        jobs = [self._state.jobs[job] for job in job_ids if job in self._state.jobs]
         if any(self._secrets_awaited(job, link) for job in jobs):
             return  # the order is sent when the secrets arrive
+
         lease = min((job.spec.restart.lease_s for job in jobs), default=Restart().lease_s)
         configs = [self._state.environments.config(job) for job in jobs if job.id not in link.configured]
         for job in jobs:
             if job.missing_secrets and job.id not in link.configured | link.secrets_held:
                 why = f"{', '.join(job.missing_secrets)}: passed at submission and never stored on disk"
                 job.log.warning("secrets missing", node=node, why=why)
-        self._state.book.send(link, configs, seen.serial, lease, self._state.clock.now())
+        self._state.book.send(link, configs, node_entry.serial, lease, self._state.clock.now())
 
     def _secrets_awaited(self, job: JobRecord, link: Link) -> bool:
         """Return whether another agent is about to supply secrets that both this agent and the coordinator lack."""

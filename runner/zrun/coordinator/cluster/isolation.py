@@ -7,7 +7,7 @@ from structlog.typing import FilteringBoundLogger
 
 
 class JobErrorGuard:
-    """Logs each job's first consecutive exception under the event name `what`."""
+    """Suppresses a job's exceptions. Logs the first as `what`, and no other until that job has succeeded again."""
 
     def __init__(self, log: FilteringBoundLogger, what: str) -> None:
         self._log = log

@@ -38,30 +38,41 @@ def replay_isolating_damage(cluster: Cluster, journal: Journal) -> None:
             if entry.job is None:
                 raise
             isolate(DamagedRow(entry.n, entry.job, f"{type(error).__name__}: {error}"))
+
     for job, n in isolated:
         if job.id not in cluster.jobs:  # otherwise it was submitted again
             _report(cluster, job, n)
 
 
 def _affected_jobs(cluster: Cluster, row: DamagedRow) -> list[JobRecord]:
+    """Return the jobs that would have received the damaged event."""
     if row.job is not None:
         return [cluster.jobs[row.job]] if row.job in cluster.jobs else []
     if any(tag in row.data for tag in _NODE_EVENTS):
         return []
+    # Other events without a job go to all jobs. A job whose saved state is newer does not need the event.
     return [job for job in cluster.live.values() if job.restored_n < row.n]
 
 
 def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
     """Record the failure in the run directory, unless the job had finished."""
-    saved = parse_location(job.spec.checkpoint.dir or "checkpoints", job.folder.root)
+    checkpoint_dir = parse_location(job.spec.checkpoint.dir or "checkpoints", job.folder.root)
     reason = (
         f"event {n} of the coordinator's journal is damaged, so the job is saved and stopped; "
-        f"to continue, launch it with --set checkpoint.resume={shlex.quote(str(saved))}"
+        f"to continue, launch it with --set checkpoint.resume={shlex.quote(str(checkpoint_dir))}"
     )
+
     verdict = job.run_files.read_verdict()
     if job.run_files.removed or verdict.get("state") in FINAL:
         return
+
     job.log.error("job isolated", why=reason)
-    failed = {**job.views.verdict(), **verdict, "state": JobState.FAILED, "reason": reason, "exit_code": Exit.FAILED}
-    cluster.file_writer.put(job.folder.root, job.folder.verdict, failed)
+    failed_verdict = {
+        **job.views.verdict(),
+        **verdict,
+        "state": JobState.FAILED,
+        "reason": reason,
+        "exit_code": Exit.FAILED,
+    }
+    cluster.file_writer.put(job.folder.root, job.folder.verdict, failed_verdict)
     job.run_files.remark(n, "job isolated", error=reason)

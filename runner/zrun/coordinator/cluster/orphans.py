@@ -19,21 +19,21 @@ MAX_ORDERS_PER_NODE: Final = 100
 WHY: Final = "this coordinator does not know the job"
 
 
-def stop_orders(seen: NodeEntry, known: Container[str]) -> Iterator[tuple[str, JobOrder]]:
+def stop_orders(node_entry: NodeEntry, known: Container[str]) -> Iterator[tuple[str, JobOrder]]:
     """Yield an order for each orphan on the node: save and stop if it runs, otherwise release."""
-    for job, report in _unknown(seen, known).items():
+    for job, report in _unknown(node_entry, known).items():
         order = JobOrder(attempt=report.attempt, release=True, why=WHY)
         if report.doing not in DEAD:
             order = JobOrder(ending=Ending(End.SAVE, STOP_GRACE_S, WHY), attempt=report.attempt)
         yield job, order
 
 
-def blocking_reason(seen: NodeEntry, known: Container[str]) -> str:
+def blocking_reason(node_entry: NodeEntry, known: Container[str]) -> str:
     """Return a message naming the orphans that run on this node, or an empty string."""
-    names = [job for job, report in _unknown(seen, known).items() if report.doing not in DEAD]
+    names = [job for job, report in _unknown(node_entry, known).items() if report.doing not in DEAD]
     return f"orphan job {', '.join(names[:3])} is still running there" if names else ""
 
 
-def _unknown(seen: NodeEntry, known: Container[str]) -> dict[str, JobReport]:
-    reported = seen.report.jobs if seen.report is not None else {}
+def _unknown(node_entry: NodeEntry, known: Container[str]) -> dict[str, JobReport]:
+    reported = node_entry.report.jobs if node_entry.report is not None else {}
     return {job: report for job, report in reported.items() if job not in known and JOB_ID.fullmatch(job)}

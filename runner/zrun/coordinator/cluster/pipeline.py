@@ -50,6 +50,13 @@ class Appender(Protocol):
 
 
 class EventPipeline:
+    """Holds each event's actions back until the event is durable.
+
+    `emit` hands the event to the journal's writer thread, lets the machines decide, and queues their actions in
+    `_pending`. The journal later calls `committed`, which runs them in order. `replay` makes the same decisions for a
+    stored event, but only restores the orders and completes the run files.
+    """
+
     def __init__(
         self,
         state: ClusterState,
@@ -65,6 +72,7 @@ class EventPipeline:
         self._write_queue = write_queue
         self._journal = journal
         self._file_writer = file_writer
+
         self.trouble: str | None = None
         """The error while the journal cannot be written."""
         self.committed_n = self.last_n = 0
@@ -93,9 +101,10 @@ class EventPipeline:
     def committed(self, upto: int) -> None:
         """Run the pending actions of all events up to `upto`, which the journal has committed."""
         while self._pending and self._pending[0][0].n <= upto:
-            entry, decided = self._pending.popleft()
-            for job, actions in decided:
+            entry, decisions = self._pending.popleft()
+            for job, actions in decisions:
                 self._run_actions(job, entry, actions, live=True)
+
         self.committed_n = max(self.committed_n, upto)
         due = [future for n, future in self._commit_waiters if n <= upto and not future.done()]
         self._commit_waiters = [(n, future) for n, future in self._commit_waiters if n > upto]
@@ -120,38 +129,46 @@ class EventPipeline:
             self.committed(self._pending[-1][0].n)
 
     def _decide(self, entry: Entry) -> list[tuple[JobRecord, list[Action]]]:
+        """Pass the event to each job that it concerns, and return those jobs with their actions."""
         self.events += 1
         self.last_n = entry.n
+
         if isinstance(entry.event, Submitted):
             record = self._state.environments.open(entry, self._file_writer, self._state.table, self._state.clock)
             self._state.jobs[record.id] = record
-            concerned = [record]
+            recipients = [record]
         elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared):
             self._state.roster.handle(entry.event, entry.at)
-            concerned = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
+            recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
         elif entry.job is None:
             # Include finished jobs: a resume must not rely on stale node reports.
-            concerned = [job for job in self._state.jobs.values() if job.restored_n < entry.n]
+            recipients = [job for job in self._state.jobs.values() if job.restored_n < entry.n]
         else:
-            concerned = [self._state.jobs[entry.job]] if entry.job in self._state.jobs else []
+            recipients = [self._state.jobs[entry.job]] if entry.job in self._state.jobs else []
+
         if isinstance(entry.event, Command) and entry.event.what == "resume":
             for link in self._state.links.values():
                 link.configured.discard(entry.job or "")  # agents have no config for the job, or an outdated one
-        decided = []
-        for job in concerned:
-            stage = job.state.stage
+
+        decisions = []
+        for job in recipients:
+            previous_stage = job.state.stage
             actions = job.handle(entry)
-            decided.append((job, actions))
-            if stage is not job.state.stage or isinstance(entry.event, Submitted | NodeHeard | NodeGone | NodeSilent):
+            decisions.append((job, actions))
+            if previous_stage is not job.state.stage or isinstance(
+                entry.event, Submitted | NodeHeard | NodeGone | NodeSilent
+            ):
                 self._scheduler.touch()
             self._state.update_live(job)
-        return decided
+        return decisions
 
     def _jobs_excluding(self, node: str, n: int) -> list[JobRecord]:
+        """Return the live jobs that have excluded this node, and whose saved state precedes event `n`."""
         jobs = (job for job in self._state.live.values() if job.restored_n < n and node in job.state.nodes)
         return [job for job in jobs if job.state.nodes[node].excluded]
 
     def _run_actions(self, job: JobRecord, entry: Entry, actions: list[Action], *, live: bool) -> None:
+        """Carry out a job's actions, and record them in its run files. `live` is false during a replay."""
         for action in actions:
             match action:
                 case OpenIncident() if live:
@@ -169,6 +186,7 @@ class EventPipeline:
                     job.log.info("job state changed", state=action.state, why=action.reason, because=action.because)
                 case _:
                     pass  # the other actions only affect run files
+
         if (entry.job is None and job.state.over and not actions) or (job.run_files.removed and not live):
             return  # a finished job is unchanged, or this is a replay for a deleted run directory
         if live:
@@ -181,12 +199,13 @@ class EventPipeline:
         """Format each rank's last reported state, one line per rank."""
         current = job.state.current
         nodes = current.nodes if current is not None and current.number == attempt else ()
-        seen = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
+        node_entries = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
+
         lines = {}
-        for one in seen:
-            phases = one.phase_names(job.id)
-            standings = one.standings(job.id)
-            for row in one.last_rows(job.id, attempt):
+        for node_entry in node_entries:
+            phases = node_entry.phase_names(job.id)
+            standings = node_entry.standings(job.id)
+            for row in node_entry.last_rows(job.id, attempt):
                 text = describe_rank(row, phases.get(row.rank, ""), standings.get(row.rank, ()))
-                lines[row.rank] = f"{text}, node {one.node}\n"
+                lines[row.rank] = f"{text}, node {node_entry.node}\n"
         return "".join(lines[rank] for rank in sorted(lines))

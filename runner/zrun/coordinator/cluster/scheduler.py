@@ -1,6 +1,7 @@
-"""Computes node allocations from the cluster's state, using `machine.scheduling.allocation`.
+"""Decides which nodes each job may use.
 
-Runs only after a relevant change, and is rate-limited in large clusters. The caller applies the results.
+It describes each job as a *claim* on resources and each node as a capacity, and leaves the choice to the pure function
+`allocate`. It runs only after a relevant change, and is rate-limited in large clusters. The caller applies the results.
 """
 
 import time
@@ -49,6 +50,7 @@ class Scheduler:
         began = time.monotonic()
         if self._running or not self._due or began < self._rest_until:
             return
+
         self._running = True
         try:
             for _ in range(MAX_ROUNDS):
@@ -86,46 +88,54 @@ class Scheduler:
         )
 
     def _unwanted(self, job: JobRecord, node: str) -> str:
-        seen = self._cluster.table.nodes[node]
+        """Return why this job cannot use the node, or an empty string."""
+        node_entry = self._cluster.table.nodes[node]
         member = job.state.nodes.get(node)
-        if member is not None and member.unfit and member.boot == seen.boot:
+        if member is not None and member.unfit and member.boot == node_entry.boot:
             return f"could not start this job: {member.unfit}"
-        if member is not None and member.excluded and member.boot == seen.boot:
+        if member is not None and member.excluded and member.boot == node_entry.boot:
             return f"is excluded: {member.excluded}"
+
         # An embedded job cannot queue for other nodes, so a quarantine only keeps it from growing onto this one.
         running = not self.counted and job.state.stage not in NEEDS_NODES
         if running and (quarantined := self._cluster.roster.closed(node, self._cluster.clock.now())):
             return quarantined
-        return check_placement(node, seen.report, job.spec) if seen.report is not None else ""
+        return check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
 
     def _finished_claims(self) -> list[ResourceRequest]:
         """Return claims for finished jobs that still have processes on some node."""
         cluster = self._cluster
-        found: dict[str, dict[str, Devices]] = {}
-        for name, seen in cluster.table.nodes.items():
-            for job in seen.report.jobs if seen.report is not None else ():
-                if job not in cluster.live and job in cluster.jobs and seen.report.jobs[job].doing not in DEAD:  # type: ignore[union-attr]
-                    found.setdefault(job, {})[name] = cluster.jobs[job].offers.get(name)
+        nodes_by_job: dict[str, dict[str, Devices]] = {}
+        for name, node_entry in cluster.table.nodes.items():
+            for job in node_entry.report.jobs if node_entry.report is not None else ():
+                if job not in cluster.live and job in cluster.jobs and node_entry.report.jobs[job].doing not in DEAD:  # type: ignore[union-attr]
+                    nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].offers.get(name)
         return [
-            ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, hungry=False, settled=on)
-            for job, on in found.items()
+            ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, hungry=False, settled=nodes)
+            for job, nodes in nodes_by_job.items()
         ]
 
     def _capacities(self) -> list[NodeCapacity]:
-        return [self._capacity(seen) for seen in self._cluster.table.nodes.values() if self._is_present(seen)]
+        return [
+            self._capacity(node_entry)
+            for node_entry in self._cluster.table.nodes.values()
+            if self._is_present(node_entry)
+        ]
 
-    def _is_present(self, seen: NodeEntry) -> bool:
+    def _is_present(self, node_entry: NodeEntry) -> bool:
         """Return whether the node is connected or expected back; agents need longer after a coordinator restart."""
-        away = 0.0 if seen.closed is None else self._cluster.silence.now - seen.closed
-        return away < (RETURN_S if seen.report is not None else RECONNECT_S)
+        away_s = 0.0 if node_entry.closed is None else self._cluster.silence.now - node_entry.closed
+        return away_s < (RETURN_S if node_entry.report is not None else RECONNECT_S)
 
-    def _capacity(self, seen: NodeEntry) -> NodeCapacity:
-        if seen.report is None:
-            return NodeCapacity(seen.node, closed="no report since the coordinator started", returning=True)
+    def _capacity(self, node_entry: NodeEntry) -> NodeCapacity:
+        if node_entry.report is None:
+            return NodeCapacity(node_entry.node, closed="no report since the coordinator started", returning=True)
         if not self.counted:
-            return NodeCapacity(seen.node, closed=absence_reason(seen, self._cluster.silence.now))
-        vitals = seen.vitals
-        return NodeCapacity(seen.node, vitals.gpus, vitals.memory_bytes, vitals.shm_bytes, self._cluster.closed(seen))
+            return NodeCapacity(node_entry.node, closed=absence_reason(node_entry, self._cluster.silence.now))
+        vitals = node_entry.vitals
+        return NodeCapacity(
+            node_entry.node, vitals.gpus, vitals.memory_bytes, vitals.shm_bytes, self._cluster.closed(node_entry)
+        )
 
 
 def _needs_allocation(claim: ResourceRequest) -> bool:
@@ -138,8 +148,8 @@ def _needs_allocation(claim: ResourceRequest) -> bool:
     return claim.hungry or len(claim.settled) < wanted or not claim.settled.keys() <= claim.offered.keys()
 
 
-def gone_event(seen: NodeEntry | None, node: str, boot: str, why: str) -> NodeGone:
+def gone_event(node_entry: NodeEntry | None, node: str, boot: str, why: str) -> NodeGone:
     """Build the event for a node that a job may no longer use."""
-    if seen is not None and seen.closed is not None:
-        why = seen.closed_because or "its connection ended"
+    if node_entry is not None and node_entry.closed is not None:
+        why = node_entry.closed_because or "its connection ended"
     return NodeGone(node, boot, why)

@@ -16,7 +16,11 @@ from zrun.decisions.views.schema import JobStatus
 
 
 class ClusterState:
-    """Offers no way to emit events or send orders. Queries must not modify the objects that it holds."""
+    """The part of `Cluster` for code that only reads. Such code must not modify the objects that it holds.
+
+    Four members describe the nodes. `table` has what each has reported, and `book` what each has been ordered. `links`
+    are the open connections. `roster` has the journaled join tokens, faults and quarantines.
+    """
 
     def __init__(
         self, clock: MachineClock, silence: SilenceClock, log: FilteringBoundLogger, peer_keys: PeerKeys | None
@@ -43,8 +47,8 @@ class ClusterState:
         """Evict a finished job that every node has released."""
         del self.jobs[name]
         self.environments.forget(name)
-        for seen in self.table.nodes.values():
-            seen.forget(name)
+        for node_entry in self.table.nodes.values():
+            node_entry.forget(name)
         for callback in self.on_forgotten:
             callback(name)
 
@@ -56,10 +60,10 @@ class ClusterState:
             for node in job.offers:
                 self.shares[node].discard(job.id)
 
-    def closed(self, seen: NodeEntry) -> str:
+    def closed(self, node_entry: NodeEntry) -> str:
         """Return why no job may start on this node, or an empty string."""
-        closed = eligibility.unavailable_reason(seen, self.roster, self.clock.now(), self.silence.now)
-        return closed or orphans.blocking_reason(seen, self.jobs)
+        closed = eligibility.unavailable_reason(node_entry, self.roster, self.clock.now(), self.silence.now)
+        return closed or orphans.blocking_reason(node_entry, self.jobs)
 
     def find(self, name: str) -> JobRecord | None:
         """Look a job up by id, then by name (the newest), then by unique id prefix."""

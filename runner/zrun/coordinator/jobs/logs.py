@@ -40,11 +40,13 @@ def query_logs(folder: RunFolder, query: LogQuery, wanted: Filter, named: set[in
     """Return `attempt`, `ranks`, `lines` and optionally `cursor`. `named` are the ranks named in incidents."""
     if query.after:
         return _since(folder, query, wanted)
+
     attempt = files.select_attempt(folder, query.attempt)
     ranks = files.ranks(folder, attempt)
     missing = sorted((wanted.ranks or frozenset()) - set(ranks))
     if missing and not query.follow:
         raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
+
     follower = Follower(folder, wanted, [attempt]) if query.follow else None
     if query.first_error:
         lines = merge.first_error(
@@ -52,8 +54,9 @@ def query_logs(folder: RunFolder, query: LogQuery, wanted: Filter, named: set[in
         )
     else:
         lines = merge.last_lines(folder, [attempt], wanted, query.tail, follower, MAX_SCAN_BYTES)
-    more = {"cursor": follower.cursor} if follower is not None else {}
-    return {"attempt": attempt, "ranks": ranks, "lines": lines, **more}
+
+    cursor_field = {"cursor": follower.cursor} if follower is not None else {}
+    return {"attempt": attempt, "ranks": ranks, "lines": lines, **cursor_field}
 
 
 def _since(folder: RunFolder, query: LogQuery, wanted: Filter) -> dict[str, Any]:

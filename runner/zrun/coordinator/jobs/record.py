@@ -62,6 +62,10 @@ class JobRecord:
 
     `clock_from` is the Unix time from which max_duration counts: the start of the launch's first attempt. It is
     infinite until then, because waiting for nodes does not count.
+
+    `handle` passes each journaled event to `machine`, which decides, and to `journaled`, which keeps the same fact from
+    being journaled twice. A replay rebuilds those two. `watch` (the detectors) and `series` (the charts) follow the
+    agents' reports instead. `views` and `run_files` present all of it to the user.
     """
 
     def __init__(
@@ -81,6 +85,7 @@ class JobRecord:
         self.environment = environment
         self._clock = clock
         self.redactor = Redactor(environment.secrets.values())
+
         self.machine = JobMachine(JobId(self.id))
         if saved_state is not None:
             self.machine.job = saved_state.job
@@ -89,6 +94,7 @@ class JobRecord:
         """Event number of the saved state that this job was restored from."""
         self.events_since_save = 0
         """Events since the last saved state."""
+
         self._submitted = spec_from_dict(submitted.spec)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
         """The credentials in this and earlier commands of the job. They are stored, but hidden from viewers."""
@@ -97,11 +103,13 @@ class JobRecord:
         """The newest requests of `zrun profile`, by name."""
         self.offers: dict[str, Devices] = {}
         """Nodes that it may use, with its GPUs there."""
+
         self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted))
         self.series = Series(self.folder, file_writer)
         self.decided = entry.n
         """The newest event that its machine saw."""
         self.clock_from = saved_state.clock_from if saved_state else math.inf
+
         self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch, self.series)
         self.views.walls = saved_state.walls if saved_state else {}
         self.run_files = RunFiles(self.folder, file_writer, self.redactor, self.views.incident, self.views.verdict)
@@ -110,7 +118,7 @@ class JobRecord:
         """Return the job's row in the job list."""
         job = self.state
         now = self._clock.now()
-        durations = [(one.ended_at or job.ended_at or now) - one.ordered_at for one in job.attempts]
+        durations = [(attempt.ended_at or job.ended_at or now) - attempt.ordered_at for attempt in job.attempts]
         return {
             **self.views.summary(),
             "command": self.command,
@@ -165,24 +173,27 @@ class JobRecord:
         self.events_since_save += 1
         self.journaled.note(entry.event, entry.at)
         self.decided = entry.n
+
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
             self.clock_from = math.inf
         if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
             self.clock_from = max(self.clock_from, parse_timestamp(entry.wall))
-        before = self.state.attempt
-        incidents = len(self.state.incidents)
-        spec = self.spec
+
+        previous_attempt = self.state.attempt
+        previous_incidents = len(self.state.incidents)
+        previous_spec = self.spec
         try:
             actions = self.machine.handle(entry.event, entry.n, entry.at)
         except Exception as error:  # training and other jobs must continue
             self.log.exception("job state machine failed", why=str(error), because=entry.n)
             actions = [RecordEvent("own-failure", {"error": f"{type(error).__name__}: {error}"}, entry.n)]
-        if self.spec is not spec:
+
+        if self.spec is not previous_spec:
             self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
-        if self.state.attempt != before:
+        if self.state.attempt != previous_attempt:
             self.clock_from = min(self.clock_from, parse_timestamp(entry.wall))
             self.journaled.forget_before(self.state.attempt)
-        if (self.state.attempt, len(self.state.incidents)) != (before, incidents):
+        if (self.state.attempt, len(self.state.incidents)) != (previous_attempt, previous_incidents):
             self.views.walls[entry.at] = entry.wall
         return actions
 
@@ -211,6 +222,7 @@ class EnvironmentStore:
         clock: MachineClock,
         saved_state: SavedState | None = None,
     ) -> JobRecord:
+        """Create a job's record from its Submitted event. Without a registered environment, use the stored one."""
         submitted = entry.event
         assert isinstance(submitted, Submitted)  # the caller matched it
         environment = self._environments.get(submitted.job) or JobEnvironment(
@@ -236,13 +248,18 @@ class EnvironmentStore:
         """Remove secret values from a report before it is stored."""
         if not (redactors := self._redactors(report.jobs)):
             return report
+
         jobs = dict(report.jobs)
-        for name, clean in redactors.items():
-            texts = {key: clean(getattr(jobs[name], key)) for key in _MAY_HOLD_SECRETS}
-            risks = [ResumeRisk(clean(r.code), clean(r.what), clean(r.hint)) for r in jobs[name].resume_risks]
+        for name, redact in redactors.items():
+            texts = {key: redact(getattr(jobs[name], key)) for key in _MAY_HOLD_SECRETS}
+            risks = [
+                ResumeRisk(redact(risk.code), redact(risk.what), redact(risk.hint)) for risk in jobs[name].resume_risks
+            ]
             findings = [
-                replace(one, text=clean(one.text), hint=clean(one.hint), evidence=clean(one.evidence))
-                for one in jobs[name].findings
+                replace(
+                    finding, text=redact(finding.text), hint=redact(finding.hint), evidence=redact(finding.evidence)
+                )
+                for finding in jobs[name].findings
             ]
             jobs[name] = replace(jobs[name], **texts, resume_risks=risks, findings=findings)
         return replace(report, jobs=jobs)
@@ -252,8 +269,8 @@ class EnvironmentStore:
         if not (redactors := self._redactors(beat.jobs)):
             return beat
         jobs = dict(beat.jobs)
-        for name, clean in redactors.items():
-            jobs[name] = replace(jobs[name], metrics=clean(jobs[name].metrics))
+        for name, redact in redactors.items():
+            jobs[name] = replace(jobs[name], metrics=redact(jobs[name].metrics))
         return replace(beat, jobs=jobs)
 
     def _redactors(self, jobs: Iterable[str]) -> dict[str, Callable[[Any], Any]]:

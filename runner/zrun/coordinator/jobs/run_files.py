@@ -42,7 +42,11 @@ _BULKY: Final = {Submitted: ("spec",), RankEnded: ("failures",), Command: ("opti
 
 
 class RunFiles:
-    """`incident_view(number)` and `verdict_view()` return the current contents of those files."""
+    """Keeps one job's run files up to date, with its secrets redacted.
+
+    events.jsonl only grows. The other files are replaced as a whole, with the contents that `incident_view(number)` and
+    `verdict_view()` return. If such a write fails, the next sweep repeats it.
+    """
 
     def __init__(
         self,
@@ -57,6 +61,7 @@ class RunFiles:
         self._redactor = redactor
         self._incident_view = incident_view
         self._verdict_view = verdict_view
+
         self.removed = not folder.root.is_dir()
         """The run directory was deleted before this process started."""
         self._last, self._lines_of_last = _find_last_event(folder.events)
@@ -78,6 +83,7 @@ class RunFiles:
             self._file_writer.append_line(self.folder.root, self.folder.events, text)
         if skip >= len(lines):
             return
+
         for action in actions:
             if isinstance(action, OpenIncident | UpdateIncident | CloseIncident):
                 self._write_incident(incidents[action.number])
@@ -125,32 +131,33 @@ class RunFiles:
         self._file_writer.put(self.folder.root, self.folder.job_yaml, to_yaml(spec))
 
     def _write_incident(self, incident: Incident) -> None:
-        place = self.folder.incident(incident.number)
-        self._put(place / "incident.json", self._incident_view(incident.number))
+        directory = self.folder.incident(incident.number)
+        self._put(directory / "incident.json", self._incident_view(incident.number))
         for name, text in evidence_texts(incident, self.roll_calls.get(incident.number, "")).items():
             if text:
-                self._put(place / f"{name.replace('_', '-')}.txt", text)
+                self._put(directory / f"{name.replace('_', '-')}.txt", text)
 
     def _put(self, path: Path, value: Any) -> None:
         self._enqueue(path, self._redactor.value(value))
 
     def _enqueue(self, path: Path, value: Any) -> None:
         self._versions[path] += 1
-        number = self._versions[path]
+        version = self._versions[path]
 
         def lost() -> None:
-            if self._versions[path] == number:  # otherwise a newer version is queued
+            if self._versions[path] == version:  # otherwise a newer version is queued
                 self._lost[path] = value
 
         self._file_writer.put(self.folder.root, path, value, lost)
 
 
 def event_line(entry: Entry) -> dict[str, Any]:
+    """Return an event's line in events.jsonl."""
     fields: dict[str, Any] = msgspec.to_builtins(entry.event)
     for name in _BULKY.get(type(entry.event), ()):
         fields.pop(name, None)
     if isinstance(entry.event, RankEnded):
-        fields["ranks"] = [f.get("rank") for f in entry.event.failures]
+        fields["ranks"] = [failure.get("rank") for failure in entry.event.failures]
     if isinstance(entry.event, Command) and entry.event.options:
         fields["options"] = sorted(entry.event.options)
     name = fields.pop("e")
@@ -158,7 +165,9 @@ def event_line(entry: Entry) -> dict[str, Any]:
 
 
 def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
+    """Return the line in events.jsonl for an action that the event has caused."""
     line = {"ts": entry.wall, "at": round(entry.at, 3), "because": action.because}
+
     match action:
         case SendDesiredState():
             order = _order(action.order)
@@ -186,7 +195,11 @@ def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
         case RecordNodeFault():
             return {**line, "decision": "node-unfit", "node": action.node, "why": action.why}
         case RecordEvent():
-            return {**line, "decision": action.what, **{k: v for k, v in action.fields.items() if k not in line}}
+            return {
+                **line,
+                "decision": action.what,
+                **{name: value for name, value in action.fields.items() if name not in line},
+            }
 
 
 def _order(order: JobOrder) -> dict[str, Any]:
@@ -198,7 +211,7 @@ def _order(order: JobOrder) -> dict[str, Any]:
 
 
 def _find_last_event(path: Path) -> tuple[int, int]:
-    """(number of the last event with lines here, how many lines it has); (0, 0) for a new file."""
+    """Return the number of the file's last event and how many lines it has there, or (0, 0) for a new file."""
     last = count = 0
     for line in read_backwards(path):
         number = line.get("n", line.get("because"))
@@ -216,9 +229,18 @@ def evidence_texts(incident: Incident, all_ranks: str = "") -> dict[str, str]:
 
     `all_ranks` has one line per rank, from when the incident was opened.
     """
-    ended = incident.failures
-    reports = [f"{f.headline()}\n{f.traceback or ''}".rstrip() + "\n" for f in ended if f.exception or f.traceback]
-    lines = [f"--- rank {f.rank}\n" + "\n".join(f.last_lines) + "\n" for f in ended if f.last_lines]
+    failures = incident.failures
+    reports = [
+        f"{failure.headline()}\n{failure.traceback or ''}".rstrip() + "\n"
+        for failure in failures
+        if failure.exception or failure.traceback
+    ]
+    lines = [
+        f"--- rank {failure.rank}\n" + "\n".join(failure.last_lines) + "\n"
+        for failure in failures
+        if failure.last_lines
+    ]
+
     roll_call = incident.suspected.roll_call + "\n" if incident.suspected is not None else ""
     if all_ranks and not roll_call:
         roll_call = f"{incident.headline}\n"

@@ -46,14 +46,14 @@ def schema_hash() -> str:
 
 
 def encode_state(saved_state: SavedState) -> bytes:
-    """Omits the peers from each node's last order. They repeat the attempt's assignments, once for every node."""
+    """Serialize the state without the peers in each node's last order, which repeat the attempt's assignments."""
     job = saved_state.job
     nodes = {name: replace(node, order=node.order and node.order.with_peers([])) for name, node in job.nodes.items()}
     return _encoder.encode(replace(saved_state, job=replace(job, nodes=nodes)))
 
 
 def decode_state(state: bytes) -> SavedState:
-    """Raises msgspec.ValidationError, msgspec.DecodeError."""
+    """Read a state, and put the peers back into its orders. Raises msgspec.ValidationError or DecodeError."""
     saved_state = _decoder.decode(state)
     attempts = {attempt.number: attempt for attempt in saved_state.job.attempts}
     for node in saved_state.job.nodes.values():

@@ -51,19 +51,23 @@ class Series:
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
         self._folder = folder
         self._file_writer = file_writer
+
         self.saves = SaveTime()
         self._steps, self._usage = Points(), Points(FIRST_EVERY_S)
         self._time = TimeChart()
         self._names: set[str] = set()
         self._omitted = False
         self._loss: tuple[int, LastLoss] | None = None
-        """With its attempt."""
+        """The attempt that has reported the newest loss, and that loss."""
         self._sent_attempt = 0
         """The newest attempt for which an agent has sent chart data."""
+
         self._is_saving = False
         self._sampled_step = (0, 0)
+        """The attempt and the step of the latest sample."""
         self._marks: deque[tuple[float, int]] = deque()
         """When a step of the sampled attempt was first seen, and that step."""
+
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
         self._dict: dict[str, Any] | None = None
@@ -92,7 +96,7 @@ class Series:
         return _round((last - first) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
 
     def add_reported(self, now: float, data: ChartData) -> None:
-        """`now` is machine time."""
+        """Add the chart data that an agent has sent. `now` is machine time."""
         self._sent_attempt = max(self._sent_attempt, data.attempt)
         self._omitted |= data.omitted
         if data.loss is not None:
@@ -111,6 +115,7 @@ class Series:
         self._is_saving = False
         if attempt != self._sampled_step[0]:
             self._marks.clear()
+
         try:
             row = RankRow.unpack(rows[: ROW.size])
         except (struct.error, ValueError):
@@ -119,12 +124,14 @@ class Series:
         if not row.step or (attempt, row.step) == self._sampled_step:
             return
         self._sampled_step = (attempt, row.step)
+
         values = {}
         if attempt > self._sent_attempt:
             numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
             values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
             for name in filter(loss_priority, numbers):
                 self._take_loss(attempt, LastLoss(row.step, name, numbers[name]))
+
         if row.step_s:
             values[_STEP_TIME] = Summary.of(row.step_s)
             self._mark(now, row.step)  # so the first step, which may compile, does not count
@@ -132,16 +139,18 @@ class Series:
         self._touch()
 
     def sample_saves(self, now: float, attempt: int, accounts: Iterable[Account], *, is_stalled: bool) -> None:
-        """Call after `sample`, with the accounts of the same report."""
+        """Update the time spent on saves. Call after `sample`, with the time accounts of the same report."""
         before = self.saves.seconds
         self.saves.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
         if self.saves.seconds is not before:
             self._touch()
 
     def _mark(self, now: float, step: int) -> None:
+        """Record when a step was seen, for `steps_per_s`. A step number that goes back starts the measurement anew."""
         marks = self._marks
         if marks and step < marks[-1][1]:
             marks.clear()
+        # Replace the newest mark until it is far enough from the one before, so that the window holds few marks.
         if len(marks) > 1 and marks[-1][0] - marks[-2][0] < SAVE_EVERY_S:
             marks.pop()
         marks.append((now, step))
@@ -164,19 +173,20 @@ class Series:
     def sample_usage(self, now: float, attempt: int, nodes: Iterable[tuple[Vitals, Devices, NodeUsage | None]]) -> None:
         """Sample the memory of these nodes, and the job's GPUs and ranks on each."""
         self._usage_at = now
-        found: dict[str, list[float]] = defaultdict(list)
+        samples: dict[str, list[float]] = defaultdict(list)
         for vitals, devices, usage in nodes:
             if usage is not None and usage.ranks:
-                found["rank_memory_bytes"] += [rank.host_bytes for rank in usage.ranks]
-                found["rank_gpu_bytes"] += [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]
-                found["open_files"] += [rank.open_files for rank in usage.ranks]
-                found["shm_bytes"].append(usage.shm_bytes)
+                samples["rank_memory_bytes"] += [rank.host_bytes for rank in usage.ranks]
+                samples["rank_gpu_bytes"] += [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]
+                samples["open_files"] += [rank.open_files for rank in usage.ranks]
+                samples["shm_bytes"].append(usage.shm_bytes)
             if vitals.memory_bytes:
-                found["node_memory_bytes"].append(vitals.memory_bytes - vitals.memory_free_bytes)
-            gpus = [gpu for place, gpu in enumerate(vitals.gpu_readings) if devices is None or place in devices]
-            found["gpu_utilization"] += [gpu.utilization for gpu in gpus if gpu.utilization is not None]
-            found["gpu_memory_bytes"] += [gpu.memory_used_bytes for gpu in gpus if gpu.memory_bytes]
-        if values := {name: Summary.of_all(numbers) for name, numbers in found.items() if numbers}:
+                samples["node_memory_bytes"].append(vitals.memory_bytes - vitals.memory_free_bytes)
+            gpus = [gpu for index, gpu in enumerate(vitals.gpu_readings) if devices is None or index in devices]
+            samples["gpu_utilization"] += [gpu.utilization for gpu in gpus if gpu.utilization is not None]
+            samples["gpu_memory_bytes"] += [gpu.memory_used_bytes for gpu in gpus if gpu.memory_bytes]
+
+        if values := {name: Summary.of_all(numbers) for name, numbers in samples.items() if numbers}:
             self._usage.add(attempt, now, now, values)
             self._touch()
 
@@ -189,7 +199,7 @@ class Series:
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
     def to_dict(self) -> dict[str, Any]:
-        """Do not modify the result, which is cached."""
+        """Return the form that is stored and served. Do not modify it, because it is cached."""
         if self._dict is None:
             points = self._steps.ordered()
             columns = {"step": [int(point.x) for point in points], _STEP_TIME: [None] * len(points)}
@@ -210,7 +220,7 @@ class Series:
         """The last point by step, with the means of all metrics; {} if there is none."""
         if (point := self._steps.newest()) is None:
             return {}
-        means = {name: _round(one.mean) for name, one in point.values.items() if one.count}
+        means = {name: _round(summary.mean) for name, summary in point.values.items() if summary.count}
         axes = {"at_s": round(point.at, 3), "attempt": point.attempt, "step": int(point.x)}
         return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
 
@@ -219,21 +229,24 @@ class Series:
         self._dict = None
 
     def _take_loss(self, attempt: int, loss: LastLoss) -> None:
-        known, before = self._loss or (0, None)
-        if attempt > known or (attempt == known and loss.replaces(before)):
+        known_attempt, known_loss = self._loss or (0, None)
+        if attempt > known_attempt or (attempt == known_attempt and loss.replaces(known_loss)):
             self._loss = (attempt, loss)
 
     def _charted(self, values: Mapping[str, Summary]) -> dict[str, Summary]:
         """Leave out the metrics beyond the limit, and those whose names are taken by other columns."""
         for name in values:
-            room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
-            if room and name not in (*_AXES, _STEP_TIME) and not name.endswith(_SUFFIXES):
+            has_room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
+            if has_room and name not in (*_AXES, _STEP_TIME) and not name.endswith(_SUFFIXES):
                 self._names.add(name)
         self._omitted |= not self._names.issuperset(values)
         return {name: summary for name, summary in values.items() if name in self._names}
 
     def _read(self, path: Path) -> None:
-        """zrun 0.1.0 and 0.2.0 wrote only `every_s`, `saving_s` and columns of samples."""
+        """Continue from the stored file, if it is valid.
+
+        zrun 0.1.0 and 0.2.0 wrote only `every_s`, `saving_s` and columns of samples.
+        """
         try:
             stored = json.loads(path.read_text())
             steps = Points(max(1, int(stored.get("steps_per_point", 1))))
@@ -242,6 +255,7 @@ class Series:
                 steps.add(point.attempt, point.x, point.at, point.values)
             for point in _from_columns(stored["usage"], "at_s") if "usage" in stored else ():
                 usage.add(point.attempt, point.x, point.at, point.values)
+
             self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
             loss = _stored_loss(stored)
             newest = steps.newest()
@@ -251,6 +265,7 @@ class Series:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
         except _INVALID:
             return  # missing or invalid
+
         self.saves = saves
         self._steps = steps
         self._usage = usage
@@ -267,7 +282,11 @@ def read_loss(folder: RunFolder) -> LossStatus | None:
 
 
 def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
-    """An old file has the latest values in each sample, and a gap for a non-finite one. So only its last one counts."""
+    """Return the newest loss in the contents of a file.
+
+    An old file has no `loss` key. Its samples hold the latest values, with a gap for a non-finite one, so only the last
+    sample counts.
+    """
     if "loss" in stored:
         loss = stored["loss"]
         return {"name": loss["name"], "step": loss["step"], "value": loss["value"]} if loss else None
@@ -279,32 +298,38 @@ def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
 
 
 def _to_columns(points: list[Point]) -> Columns:
-    """Points arrive from several nodes with different delays, so their times are made to increase."""
+    """Turn points into columns of equal length, with None where a point lacks a value.
+
+    Points arrive from several nodes with different delays, so their times are made to increase.
+    """
     columns: Columns = {"at_s": [], "attempt": [point.attempt for point in points]}
     at = -math.inf
 
-    def put(name: str, place: int, value: float) -> None:
+    def put(name: str, index: int, value: float) -> None:
         if name not in columns:
             columns[name] = [None] * len(points)
-        columns[name][place] = value
+        columns[name][index] = value
 
-    for place, point in enumerate(points):
+    for index, point in enumerate(points):
         at = max(round(point.at, 3), round(at + 0.001, 3))
         columns["at_s"].append(at)
-        for name, one in point.values.items():
-            if one.count:
-                put(name, place, _round(one.mean))
-            if one.low < one.high:
-                put(name + _MIN, place, _round(one.low))
-                put(name + _MAX, place, _round(one.high))
-            if one.non_finite:
-                put(name + _NON_FINITE, place, one.non_finite)
+        for name, summary in point.values.items():
+            if summary.count:
+                put(name, index, _round(summary.mean))
+            if summary.low < summary.high:
+                put(name + _MIN, index, _round(summary.low))
+                put(name + _MAX, index, _round(summary.high))
+            if summary.non_finite:
+                put(name + _NON_FINITE, index, summary.non_finite)
                 columns.setdefault(name, [None] * len(points))
     return columns
 
 
 def _from_columns(columns: Columns, axis: str) -> Iterator[Point]:
-    """The number of values behind a mean is not stored, so it counts as one. Raises ValueError and the like."""
+    """Turn stored columns back into points. Raises ValueError and the like.
+
+    The number of values behind a mean is not stored, so it counts as one.
+    """
     names = [name for name in columns if name not in _AXES and not name.endswith(_SUFFIXES)]
     for cells in zip(*columns.values(), strict=True):
         row = {name: float(cell) for name, cell in zip(columns, cells, strict=True) if cell is not None}

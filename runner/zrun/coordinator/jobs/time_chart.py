@@ -15,11 +15,15 @@ class _Span:
     from_s: float
     to_s: float
     seconds: list[float]
-    """Of each name in SHOWN, per rank."""
+    """An average rank's seconds in each part of its time account, in the order of SHOWN."""
 
 
 class TimeChart:
-    """Consecutive spans of machine time. The newest grows to a width that doubles whenever there are too many."""
+    """Divides the job's time into consecutive spans, and sums up how the ranks have spent each.
+
+    Readings are merged into the newest span until it is `_width_s` long. Whenever there are too many spans, that width
+    doubles and the spans are merged again.
+    """
 
     def __init__(self) -> None:
         self._spans: list[_Span] = []
@@ -34,6 +38,7 @@ class TimeChart:
         last = self._spans[-1] if self._spans else None
         from_s = max(now - spent.total_s, last.to_s if last else 0.0)
         self._append(_Span(attempt, from_s, now, seconds))
+
         while len(self._spans) > MAX_SPANS:
             spans = self._spans
             if len({span.attempt for span in spans}) > MAX_SPANS // 2:  # no width merges different attempts
@@ -62,12 +67,12 @@ class TimeChart:
             "attempt": [span.attempt for span in spans],
             "from_s": [round(span.from_s, 3) for span in spans],
             "to_s": [round(span.to_s, 3) for span in spans],
-            **{name: [round(span.seconds[place], 4) for span in spans] for place, name in enumerate(SHOWN)},
+            **{name: [round(span.seconds[index], 4) for span in spans] for index, name in enumerate(SHOWN)},
         }
 
     @classmethod
     def from_dict(cls, columns: dict[str, Any]) -> "TimeChart":
-        """Raises ValueError, TypeError or KeyError for invalid ones."""
+        """Rebuild a chart from `to_dict`. Raises ValueError, TypeError or KeyError for invalid columns."""
         chart = cls()
         chart._unseen = [str(name) for name in columns["unseen"]]
         for attempt, *times in zip(*(columns[name] for name in ("attempt", "from_s", "to_s", *SHOWN)), strict=True):

@@ -51,7 +51,7 @@ class TimingStore:
         self._looked_at = -math.inf
 
     def due(self, now: float) -> bool:
-        """`now` is machine time."""
+        """Return whether it is time to call `save` again. `now` is machine time."""
         return now - self._looked_at >= EVERY_S
 
     def save(self, learned: LearnedTimings, spec: JobSpec, now: float) -> None:
@@ -69,10 +69,11 @@ def _hash_spec(spec: JobSpec) -> str:
     return hashlib.sha256(json.dumps(fields, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
 
-def _read(path: Path, pace: str) -> LearnedTimings | None:
+def _read(path: Path, spec_hash: str) -> LearnedTimings | None:
+    """Return the stored timings, unless they are invalid or were learned with other settings."""
     try:
         value = json.loads(path.read_text())
-        if value.get("of") != pace:
+        if value.get("of") != spec_hash:
             return None
         return LearnedTimings(
             step_s=_seconds(value["step_s"]),
@@ -93,13 +94,17 @@ def _seconds(value: Any) -> float:
 
 @dataclass
 class WatchdogState:
-    """A job's watchdog state. `since` is the machine time at which the current detector started."""
+    """A job's watchdog state. `since` is the machine time at which the current detector started.
+
+    watchdog.py, slowness.py and stop_deadline.py keep here what they need from one sweep to the next. `begin` replaces
+    the detectors whenever the job has new ranks.
+    """
 
     learning: TimingStore
     detector: HangDetector | None = None
     attempt: int = 0
     group: int = 0
-    """See `JobReport.group`."""
+    """Which of the script's process groups the detector watches; see `JobReport.group`."""
     since: float = 0.0
     stragglers: StragglerDetector = field(default_factory=StragglerDetector)
     quick_checked_at: float = -math.inf

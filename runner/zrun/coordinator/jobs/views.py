@@ -42,7 +42,11 @@ _Dated = TypeVar("_Dated", bound=JobVerdict | JobHistory)
 
 
 class JobViews:
-    """Read-only views of one job. `walls` maps the machine time at which an attempt or incident began to RFC 3339."""
+    """Read-only views of one job. `walls` maps the machine time at which an attempt or incident began to RFC 3339.
+
+    A *view* is a dictionary that the API serves or a run file stores. The pure functions of zrun.decisions.views build
+    it. This class gathers their inputs, and adds what the job's state lacks, such as the speed and the loss.
+    """
 
     def __init__(
         self, job: Job, submitted: float, table: NodeTable, clock: MachineClock, watch: WatchdogState, series: Series
@@ -71,7 +75,10 @@ class JobViews:
         if job.current is None or not self.standstill.is_due(now, len(job.current.nodes)):
             return
         nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
-        blocks = [NodeRows(seen.node, seen.block(job.job, job.attempt), max(0.0, now - seen.came)) for seen in nodes]
+        blocks = [
+            NodeRows(node_entry.node, node_entry.block(job.job, job.attempt), max(0.0, now - node_entry.came))
+            for node_entry in nodes
+        ]
         self.standstill.look(job, now, motion(blocks), self.series.steps_per_s)
 
     def status(self) -> JobStatus:
@@ -88,7 +95,7 @@ class JobViews:
         )
         if not self._job.over:
             view["steps_per_s"] = self.steps_per_s
-            view["stragglers"] = [one.to_dict() for one in self._watch.stragglers.now]
+            view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.now]
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
         return self._with_timestamps(self._with_restored(view))
 
@@ -96,10 +103,13 @@ class JobViews:
         """Return the job's row in the job list. The list is read often, so no rank rows are unpacked."""
         view = job_summary(self._job, {}, submitted_unix=self._submitted)
         assigned = self._job.current.nodes if self._job.current is not None else ()
-        seen = [self._table.nodes[name] for name in assigned if name in self._table.nodes]
-        paces = [one.pace_of(self._job.job, self._job.attempt) for one in seen]
+        node_entries = [self._table.nodes[name] for name in assigned if name in self._table.nodes]
+        paces = [node_entry.pace_of(self._job.job, self._job.attempt) for node_entry in node_entries]
         steps = [pace.step for pace in paces if pace is not None and pace.step]
-        totals = [last.total_steps for one in seen if (last := one.last(self._job.job)) is not None]
+        totals = [
+            last.total_steps for node_entry in node_entries if (last := node_entry.last(self._job.job)) is not None
+        ]
+
         return {
             **view,
             **overdue_view(self._job, self._clock.now(), self.standstill.latest),
@@ -135,6 +145,7 @@ class JobViews:
             self._restored = {name: verdict[name] for name in unjournaled if verdict.get(name)}
 
     def _with_restored(self, view: _Verdict) -> _Verdict:
+        """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
         view["measured"], view["loss"] = self._first_steps(), self.series.loss
         if self._restored and self._job.over and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._restored})
@@ -147,7 +158,9 @@ class JobViews:
 
     def describe(self, spec: JobSpec) -> JobDescription:
         """Return the status with a job file and the effective timeouts."""
-        limits = [EffectiveLimit(name=one.name, seconds=one.seconds, source=one.source) for one in self._limits()]
+        limits = [
+            EffectiveLimit(name=limit.name, seconds=limit.seconds, source=limit.source) for limit in self._limits()
+        ]
         return {**self.status(), "spec": spec_to_dict(spec), "effective_limits": limits, "not_in_force": []}
 
     def _with_timestamps(self, view: _Dated) -> _Dated:
@@ -175,37 +188,40 @@ class JobViews:
         known = self._measured
         if current is None or (known is not None and known.get("attempt") == current.number):
             return known
-        result = []
+
+        measurements = []
         for name in current.nodes:
             last = self._table.nodes[name].last(self._job.job) if name in self._table.nodes else None
             if last is None or last.attempt != current.number or not last.measured:
                 return known
-            result.append(last.measured)
-        self._measured = {**merge_measurements(result), "attempt": current.number}
+            measurements.append(last.measured)
+        self._measured = {**merge_measurements(measurements), "attempt": current.number}
         return self._measured
 
-    def _node(self, seen: NodeEntry, now: float) -> LiveNode:
+    def _node(self, node_entry: NodeEntry, now: float) -> LiveNode:
         job = self._job.job
         attempt = self._job.attempt
-        report = seen.job(job)
-        last = seen.last(job)
+        report = node_entry.job(job)
+        last = node_entry.last(job)
         over = self._job.over
-        timed = last if over else report
+        current_report = last if over else report
         return LiveNode(
-            accounts=unpack_accounts(timed.accounts) if timed and timed.attempt == attempt else {},
-            heard_s=max(0.0, now - seen.came),
-            connected=seen.connected,
-            rows=seen.last_rows(job, attempt) if over else seen.rows_of(job, attempt),
+            accounts=unpack_accounts(current_report.accounts)
+            if current_report and current_report.attempt == attempt
+            else {},
+            heard_s=max(0.0, now - node_entry.came),
+            connected=node_entry.connected,
+            rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
             total_steps=(report.total_steps if report else 0) or (last.total_steps if last else 0),
             metrics=report.metrics if report else last.metrics if last and over else {},
-            phase_names=seen.phase_names(job),
+            phase_names=node_entry.phase_names(job),
             warnings=report.warnings if report else last.warnings if last and over else (),
-            standings=seen.standings(job),
+            standings=node_entry.standings(job),
             left_behind=report.left_behind if report else (),
-            host=seen.vitals.host,
-            gpus=gpu_statuses(seen.vitals),
+            host=node_entry.vitals.host,
+            gpus=gpu_statuses(node_entry.vitals),
             standbys=report.standbys if report else (),
-            usage=seen.usage(job, attempt),
+            usage=node_entry.usage(job, attempt),
             held=report.held if report else None,
             session=report.session if report else False,
             missing_mirror=report.missing_mirror if report else "",

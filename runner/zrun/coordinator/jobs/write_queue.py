@@ -17,6 +17,11 @@ VERDICTS_S: Final = 0.02
 
 
 class WriteQueue:
+    """Holds the events whose run files are yet to be built. `FileWriter` then does the I/O, on its own thread.
+
+    The first event in an empty queue schedules a slice of work, and each slice schedules the next until none is left.
+    """
+
     def __init__(self) -> None:
         self._waiting: deque[tuple[JobRecord, Entry, list[Action]]] = deque()
         self.later: Callable[[Callable[[], None]], object] = lambda call: call()
@@ -47,8 +52,9 @@ class WriteQueue:
                 break
 
     def write(self, job: JobRecord, entry: Entry, actions: list[Action], *, live: bool = True) -> None:
+        """Update the run files for one event. A replay (not `live`) only completes the events and the incidents."""
         try:
-            job.run_files.write(entry, actions, {i.number: i for i in job.state.incidents})
+            job.run_files.write(entry, actions, {incident.number: incident for incident in job.state.incidents})
             if not live:
                 return
             if isinstance(entry.event, Command) and "spec" in entry.event.options:

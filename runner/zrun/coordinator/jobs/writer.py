@@ -14,7 +14,10 @@ from zrun.core.host.private_files import append_lines, make_folder
 
 
 class FileWriter:
-    """Logs once when a directory becomes unwritable and once when it recovers. Does not recreate a deleted one."""
+    """A queue of writes, with the thread that performs them. Each names its run directory as `folder`.
+
+    It logs once when a directory becomes unwritable and once when it recovers. It does not recreate a deleted one.
+    """
 
     def __init__(self, log: FilteringBoundLogger) -> None:
         self._log = log
@@ -29,15 +32,15 @@ class FileWriter:
 
     def append_line(self, folder: Path, path: Path, line: str) -> None:
         with self._lock:
-            first = path not in self._lines
+            is_first = path not in self._lines
             self._lines.setdefault(path, []).append(line)
-        if first:
+        if is_first:
             self._work.put((folder, path, lambda: self._append_all(folder, path)))
 
     def _append_all(self, folder: Path, path: Path) -> None:
         with self._lock:
             lines = self._lines.pop(path)
-        folder.stat()
+        folder.stat()  # raises if the run directory was deleted
         append_lines(path, "\n".join(lines).encode("utf-8", "backslashreplace") + b"\n")
 
     def put(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
@@ -62,8 +65,8 @@ class FileWriter:
         self._thread.join()
 
     def _run(self) -> None:
-        while (item := self._work.get()) is not None:
-            folder, path, work = item
+        while (task := self._work.get()) is not None:
+            folder, path, work = task
             try:
                 work()
             except OSError as error:
@@ -81,7 +84,7 @@ class FileWriter:
 
 
 def _put(folder: Path, path: Path, value: Any, lost: Callable[[], None] | None) -> None:
-    folder.stat()
+    folder.stat()  # raises if the run directory was deleted, which must not be created again
     try:
         make_folder(path.parent)
         write_bytes(path, value.encode("utf-8", "backslashreplace") if isinstance(value, str) else _indented(value))

@@ -35,11 +35,13 @@ class LeaseFile:
         self._beat_s = lease_s / BEATS
         self._on_lost = on_lost
         self._over = threading.Event()
+
         if not self._created():
             self._wait_for_silence(lease_s)
             self._remove_old()
             if not self._created():
                 raise BlockingIOError(f"{path}: another process acquired it first")
+
         self._thread = threading.Thread(target=self._renew, name="lease-file", daemon=True)
         self._thread.start()
 
@@ -70,14 +72,15 @@ class LeaseFile:
         return True
 
     def _wait_for_silence(self, lease_s: float) -> None:
-        seen = self._read()
+        """Wait until the file is gone or has not changed for a lease. Raises BlockingIOError if it is renewed."""
+        first_text = self._read()
         since = time.monotonic()
         while time.monotonic() - since < lease_s:
             time.sleep(self._beat_s / 4)
-            if (now := self._read()) != seen:
-                if not now:
+            if (text := self._read()) != first_text:
+                if not text:
                     return  # it was released
-                raise BlockingIOError(f"{self._path}: held by {' process '.join(now.split()[:2])}")
+                raise BlockingIOError(f"{self._path}: held by {' process '.join(text.split()[:2])}")
 
     def _remove_old(self) -> None:
         """Remove the stale file by renaming it, which only one contender can do."""

@@ -75,9 +75,10 @@ class Listener:
 
 
 class Journal:
-    """Open, `replay()` once, then `start(listener)` and `append` from one thread; `close()` at the end.
+    """Numbers events and queues them for the writer thread, so that `append` never waits for the store.
 
-    `where`: the path of a SQLite file, or a store that is open already.
+    Call `replay()` once, then `start(listener)`, then `append` from one thread, and `close()` at the end. `where` is
+    the path of a SQLite file, or a store that is open already.
     """
 
     def __init__(self, where: Path | Store) -> None:
@@ -103,7 +104,7 @@ class Journal:
         return since is not None and time.monotonic() - since >= STALL_S
 
     def has_saved_states(self) -> bool:
-        """Whether there is one of any schema. Raises JournalError."""
+        """Return whether the journal has a saved state, of any schema. Raises JournalError."""
         try:
             return self._store.has_saved_states()
         except self._store.errors as error:
@@ -122,6 +123,7 @@ class Journal:
 
     def discard_saved_states(self) -> None:
         """Delete all saved states, so that `replay` yields every event. Raises JournalError."""
+        # Loading deletes the states of every other schema, and none has this one.
         self.saved_states("")
 
     def replay(self, on_damage: Callable[[DamagedRow], None] | None = None) -> Iterator[Entry]:
@@ -219,6 +221,7 @@ class Journal:
                 if self._closing.wait(RETRY_S):
                     return False
                 continue
+
             if troubled:
                 listener.trouble(None)
             if rows:

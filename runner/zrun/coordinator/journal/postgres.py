@@ -85,7 +85,11 @@ class _TextConnection:
 
 
 class PostgresStore(Store):
-    """Usable as a `Store` once `try_to_lead()` has returned True."""
+    """The store of one candidate for leadership. It is usable once `try_to_lead()` has returned True.
+
+    `_own` is the row that it publishes as the leader. `_seen` is the row that it has last read as a follower, and
+    `_since` is when that row changed. A failed write drops the connection, and the next one connects again.
+    """
 
     shared = True
     errors = (sa.exc.SQLAlchemyError,)
@@ -100,6 +104,7 @@ class PostgresStore(Store):
             connect_args={**defaults, "prepare_threshold": None},  # prepared statements are session state
         )
         self._name = self._url.render_as_string(hide_password=True)
+
         self._connection: sa.Connection | None = None
         self._own = Leader(secrets.token_hex(8))
         self._serving = ("", "")
@@ -110,18 +115,22 @@ class PostgresStore(Store):
         """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format."""
         with contextlib.ExitStack() as cleanup:
             connection, pid = self._connect(cleanup)
-            found = _read(connection)
-            expired = self._has_expired(found)
+            leader = _read(connection)
+            expired = self._has_expired(leader)
             if expired:
-                connection.execute(_TERMINATE_HOLDER, {"pid": found.pid})
-            elif not found.pid and found.who not in {"", self._own.who}:
+                connection.execute(_TERMINATE_HOLDER, {"pid": leader.pid})
+            elif not leader.pid and leader.who not in {"", self._own.who}:
+                # A leader behind a pooler holds no lock, so only its heartbeat can show that it has gone.
                 return False
             if not _try_lock(connection, pid):
                 return False
+
             present = filter(sa.inspect(connection).has_table, TABLES)
             prepare(_TextConnection(connection), self._name, present, _TYPES)
-            if _lock_row(connection) != found:
+            if _lock_row(connection) != leader:
+                # Another coordinator has written the row since we read it.
                 return False
+
             self._own = replace(self._own, pid=pid)
             _publish(connection, self._own)
             connection.commit()
@@ -171,12 +180,14 @@ class PostgresStore(Store):
         cleanup.callback(_disconnect, connection)
         _configure(connection, _TRANSACTION, local=True)
         pid, path = connection.execute(sa.text("SELECT pg_backend_pid(), current_setting('search_path')")).one()
+
         driver: Any = connection.connection.driver_connection
         if pid == driver.info.backend_pid:  # a pooler announces a made-up pid
             _configure(connection, _SESSION, local=False)
             return connection, pid
-        wanted = re.search(r"search_path=(\S+)", driver.info.options)
-        if wanted and wanted[1] != path.replace(" ", ""):
+
+        requested_path = re.search(r"search_path=(\S+)", driver.info.options)
+        if requested_path and requested_path[1] != path.replace(" ", ""):
             raise JournalError(
                 f"the connection pooler at {self._name} ignores search_path, so another journal would be used",
                 "set it with ALTER ROLE … SET search_path, or connect directly",
@@ -201,10 +212,10 @@ class PostgresStore(Store):
             _disconnect(connection)
             raise
 
-    def _require_lead(self, found: Leader) -> None:
-        if found.who != self._own.who:
-            raise LeadLostError(f"the coordinator at {found.address or 'an unknown address'} is now the leader")
-        if found.beat < self._own.beat:  # appending would leave a hole in the journal
+    def _require_lead(self, leader: Leader) -> None:
+        if leader.who != self._own.who:
+            raise LeadLostError(f"the coordinator at {leader.address or 'an unknown address'} is now the leader")
+        if leader.beat < self._own.beat:  # appending would leave a hole in the journal
             raise LeadLostError("the database has lost recent commits, so the journal must be replayed")
 
     def _leading(self) -> sa.Connection:
@@ -224,13 +235,13 @@ class PostgresStore(Store):
         self._connection = connection
         return connection
 
-    def _has_expired(self, found: Leader) -> bool:
+    def _has_expired(self, leader: Leader) -> bool:
         """Record the leader's row, and return whether its heartbeat has stopped."""
         now = time.monotonic()
-        if found != self._seen:
-            self._seen = found
+        if leader != self._seen:
+            self._seen = leader
             self._since = now
-        return now - self._since > (FROZEN_S if found.address else REPLAY_S)
+        return now - self._since > (FROZEN_S if leader.address else REPLAY_S)
 
 
 def _try_lock(connection: sa.Connection, pid: int) -> bool:

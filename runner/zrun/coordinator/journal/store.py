@@ -72,7 +72,7 @@ class LeadLostError(JournalError):
 
 
 class Store(ABC):
-    """Used by one thread at a time."""
+    """A database that holds the journal. Subclasses supply the connections. Only one thread at a time may use it."""
 
     shared: bool
     """Whether another coordinator may take over, in which case no action may precede its commit."""
@@ -95,7 +95,7 @@ class Store(ABC):
             yield from map(EventRow._make, connection.execute(_UNCOVERED_EVENTS))
 
     def last(self) -> tuple[int, int, float]:
-        """(number of the newest event, how many there are, its machine time)."""
+        """Return the number of the newest event, the count of all events, and the newest one's machine time."""
         with self._reading() as connection:
             [(count,)] = connection.execute("SELECT count(*) FROM events")
             [(n, at)] = list(connection.execute("SELECT n, at FROM events ORDER BY n DESC LIMIT 1")) or [(0, 0.0)]
@@ -188,6 +188,7 @@ class SqliteStore(Store):
         if not self.restore_wanted.is_set():
             return
         self.restore_wanted.clear()
+
         copy = self._path.with_name(f".{self._path.name}.restored")
         with contextlib.suppress(OSError, sqlite3.Error, JournalError):  # the caller asks again
             if not self._path.exists():
@@ -197,7 +198,7 @@ class SqliteStore(Store):
                 self._open()
 
     def _copy_to(self, copy: Path) -> None:
-        """The open connection can still read the deleted file."""
+        """Copy the database through the open connection, which can still read the deleted file."""
         os.close(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
         target = sqlite3.connect(f"{copy.absolute().as_uri()}?vfs=unix-none", uri=True)
         with contextlib.closing(target):
@@ -228,12 +229,13 @@ def prepare(connection: Connection, name: str, present: Iterable[str], types: Ma
     """
     for table in sorted(TABLES.keys() - present):
         connection.execute(f"CREATE TABLE {table} ({TABLES[table].format_map(types)})")
-    [(found,)] = list(connection.execute("SELECT value FROM meta WHERE key = 'format'")) or [(None,)]
-    if found is None:
+
+    [(stored_format,)] = list(connection.execute("SELECT value FROM meta WHERE key = 'format'")) or [(None,)]
+    if stored_format is None:
         connection.execute("INSERT INTO meta (key, value) VALUES ('format', :format)", {"format": str(FORMAT)})
-    elif found != str(FORMAT):
+    elif stored_format != str(FORMAT):
         raise JournalError(
-            f"{name} has journal format {found}; this zrun reads format {FORMAT}",
+            f"{name} has journal format {stored_format}; this zrun reads format {FORMAT}",
             "run the zrun version that wrote it, or move the journal aside to start without its history",
         )
 
@@ -284,6 +286,7 @@ def _take_lock(path: Path) -> Callable[[], None]:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
     except OSError as error:
         raise _open_error(path, error) from error
+
     try:
         locks.lock_within(handle, fcntl.LOCK_EX, path.parent, 2.0)  # the previous coordinator may still be exiting
     except locks.NoLocksError as error:

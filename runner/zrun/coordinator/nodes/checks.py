@@ -46,7 +46,11 @@ class CheckSettings:
 
 
 class NodeCheck:
-    """One check in progress. Pass it the agents' replies, and poll it until it has a verdict."""
+    """One check in progress. Pass it the agents' replies, and poll it until it has a verdict.
+
+    Nodes are tested in pairs, which the pure `Check` chooses. The first node of a pair is asked first, and replies with
+    the port on which it waits. The second is then sent to that port, and both report their outcome.
+    """
 
     def __init__(
         self,
@@ -65,8 +69,10 @@ class NodeCheck:
         self._start_new_tests()
 
     def take(self, node: str, reply: Examined) -> None:
+        """Handle a reply, which says that the all-reduce has begun, gives the outcome, or announces the port."""
         if (reply.number, node) not in self._asked:
             return
+
         test = self._tests[reply.number]
         now = self._cluster.clock.now()
         if reply.check_reducing:
@@ -93,6 +99,7 @@ class NodeCheck:
         settings = self._settings
         if (link := self._cluster.links.get(node)) is None:
             return
+
         addresses = self._addresses[pair[0]], self._addresses[pair[1]]
         gpus = min(map(self._count_gpus, pair))
         devices = self._nodes[node].devices
@@ -112,13 +119,15 @@ class NodeCheck:
 
 @dataclass(slots=True)
 class _SpareCheck:
+    """The periodic check of one job's spare nodes: when the next is due, and which is running since which attempt."""
+
     due: float = 0.0
     check: NodeCheck | None = None
     attempt: int = 0
 
 
 class NodeChecks:
-    """All checks in progress."""
+    """All checks in progress. Each sweep polls those of the jobs and their spares, and journals the verdicts."""
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
@@ -129,7 +138,7 @@ class NodeChecks:
         """Checks that API requests are waiting for."""
 
     def take(self, node: str, reply: Examined) -> None:
-        of_spares = (one.check for one in self._of_spares.values() if one.check is not None)
+        of_spares = (periodic.check for periodic in self._of_spares.values() if periodic.check is not None)
         for check in (*self._of_jobs.values(), *of_spares, *self.requested):
             check.take(node, reply)
 
@@ -141,6 +150,7 @@ class NodeChecks:
             incident = incident_under_check(job.state)
             if incident is None and not nodes_under_start_check(job.state):
                 continue
+
             number = incident.number if incident is not None else 0
             if (check := self._of_jobs.get((job.id, number)) or self._start(job)) is None:
                 continue
@@ -179,6 +189,7 @@ class NodeChecks:
         starting = nodes_under_start_check(state)
         last = (*state.current.nodes, *state.spares) if state.current is not None else ()
         names = [name for name in starting or last if state.nodes[name].order is not None]
+
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None

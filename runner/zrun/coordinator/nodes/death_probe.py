@@ -16,10 +16,10 @@ CONNECT_S: Final = 2.0
 _LAST_PORT: Final = 65535
 
 
-async def probe_agent(cluster: ClusterState, seen: NodeEntry, remote_host: str) -> None:
-    """Set `seen.died` if the agent's port refuses connections. `remote_host` is where its connection came from."""
-    report = seen.report
-    closed = seen.closed
+async def probe_agent(cluster: ClusterState, node_entry: NodeEntry, remote_host: str) -> None:
+    """Set `node_entry.died` if the agent's port refuses connections. It had connected from `remote_host`."""
+    report = node_entry.report
+    closed_at = node_entry.closed
     # Behind a proxy or NAT, the address that the agent reports may belong to another machine here.
     if (
         report is None
@@ -27,13 +27,14 @@ async def probe_agent(cluster: ClusterState, seen: NodeEntry, remote_host: str) 
         or report.address != remote_host.removeprefix("::ffff:")
     ):
         return
+
     for delay_s in DELAYS_S:
         await asyncio.sleep(delay_s)
-        if seen.closed != closed or not cluster.shares.get(seen.node):
-            return
-        if await _is_refused(report.address, report.peer_port) and seen.closed == closed:
-            seen.died = cluster.silence.now
-            cluster.log.warning("agent died", node=seen.node, why="its host refuses connections to its port")
+        if node_entry.closed != closed_at or not cluster.shares.get(node_entry.node):
+            return  # the agent has reconnected, or no job needs the answer
+        if await _is_refused(report.address, report.peer_port) and node_entry.closed == closed_at:
+            node_entry.died = cluster.silence.now
+            cluster.log.warning("agent died", node=node_entry.node, why="its host refuses connections to its port")
             return
 
 

@@ -1,6 +1,8 @@
 """Checks whether a node can accept any job: health, responsiveness, clock skew and quarantine.
 
 Job-specific placement constraints are checked by the scheduler.
+
+`now` is machine time, `silence` is the time on the silence clock (jobs/clock.py), and `wall` is our Unix time.
 """
 
 import math
@@ -15,35 +17,39 @@ MAX_SKEW_S: Final = 30.0
 SKEW_GRACE_S: Final = 2.0
 
 
-def unavailable_reason(seen: NodeEntry, roster: NodeRegistry, now: float, silence: float) -> str:
+def unavailable_reason(node_entry: NodeEntry, roster: NodeRegistry, now: float, silence: float) -> str:
     """Return why no job may start on the node, or an empty string. The text is stable while the cause persists."""
-    return absence_reason(seen, silence) or roster.closed(seen.node, now) or seen.unfit
+    return absence_reason(node_entry, silence) or roster.closed(node_entry.node, now) or node_entry.unfit
 
 
-def absence_reason(seen: NodeEntry, silence: float) -> str:
+def absence_reason(node_entry: NodeEntry, silence: float) -> str:
     """Return a reason if the node is unresponsive or about to leave."""
-    if seen.report is None:
+    if node_entry.report is None:
         return ""
-    if silence - seen.heard >= SILENT_S:
+    if silence - node_entry.heard >= SILENT_S:
         return "not responding"
-    return "it is leaving or has left" if seen.report.leaving_in_s is not None else ""
+    return "it is leaving or has left" if node_entry.report.leaving_in_s is not None else ""
 
 
-def is_clock_synced(seen: NodeEntry, at: float, wall: float) -> bool:
+def is_clock_synced(node_entry: NodeEntry, at: float, wall: float) -> bool:
     """Return whether the node's clock is and was in sync, so that `check_health` need not run again."""
-    return abs(at - wall) <= MAX_SKEW_S and seen.off_since == math.inf
+    return abs(at - wall) <= MAX_SKEW_S and node_entry.off_since == math.inf
 
 
-def check_health(seen: NodeEntry, at: float, wall: float, silence: float) -> str:
+def check_health(node_entry: NodeEntry, at: float, wall: float, silence: float) -> str:
     """Return the node's health problem, or an empty string.
 
     `at` is the report's time on the node's clock. A skewed clock would misorder logs and failures.
     """
-    off = at - wall if at else 0.0
-    if abs(off) <= MAX_SKEW_S:
-        seen.off_since = math.inf
-        return seen.vitals.unfit
-    seen.off_since = min(seen.off_since, silence)
-    if silence - seen.off_since < SKEW_GRACE_S:  # the report may have waited in our socket during a stall
-        return seen.vitals.unfit
-    return seen.unfit or f"its clock is {abs(off):.0f} s {'ahead of' if off > 0 else 'behind'} the coordinator's"
+    skew_s = at - wall if at else 0.0
+    if abs(skew_s) <= MAX_SKEW_S:
+        node_entry.off_since = math.inf
+        return node_entry.vitals.unfit
+
+    node_entry.off_since = min(node_entry.off_since, silence)
+    if silence - node_entry.off_since < SKEW_GRACE_S:  # the report may have waited in our socket during a stall
+        return node_entry.vitals.unfit
+    return (
+        node_entry.unfit
+        or f"its clock is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the coordinator's"
+    )

@@ -65,12 +65,14 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
     for report in reports:
         table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence.now, now)
         table.nodes[report.node].take(report)
-        if (seen := cluster.table.nodes.get(report.node)) is not None:
-            seen.store_report(job.id, report.jobs[job.id])
+        if (node_entry := cluster.table.nodes.get(report.node)) is not None:
+            node_entry.store_report(job.id, report.jobs[job.id])
+
     for assignment in attempt.assignments:
         assigned = Assignment(attempt.number, attempt.nodes, assignment.devices)
         for event in derive_events(job.id, job.journaled, table.nodes[assignment.node], table, assigned, now):
             cluster.emit(job.id, event)
+
     for assignment in attempt.assignments:
         if job.state.over and assignment.node not in cluster.links:
             cluster.book.withdraw(assignment.node, job.id)  # a node that still has the job will report it

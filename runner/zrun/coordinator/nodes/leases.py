@@ -1,4 +1,9 @@
-"""Collects the evidence about an attempt's absent nodes, and journals what the job machine concludes from it."""
+"""Collects the evidence about an attempt's absent nodes, and journals what the job machine concludes from it.
+
+A node that has stopped reporting may still be training. Collectives need every node, so the ranks of the others show
+whether it is. The node that has reported last serves as the *witness*: while its collectives go on, the absent nodes'
+leases are extended. All times are on the silence clock.
+"""
 
 import math
 from collections.abc import Set as AbstractSet
@@ -21,33 +26,45 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     restart = job.spec.restart
     if current is None or current.down or len(current.assignments) == 1 or restart.fence == "lease":
         return []
+
     now = cluster.silence.now
     found = (_absence(job, name, table.get(name), now) for name in current.nodes if name in quiet or name not in table)
     absent = [one for one in found if one is not None]
     if not absent and not current.extended:
         return []
-    newest = max((table[name] for name in current.nodes if name in table), key=lambda seen: seen.heard, default=None)
+
+    newest = max(
+        (table[name] for name in current.nodes if name in table), key=lambda node_entry: node_entry.heard, default=None
+    )
     witness = Witness(now, now) if newest is None else _witness(newest, job.id, current.number)
     extended = extended_leases(absent, witness, now, restart.lease_s)
     if extended != current.extended:
         cluster.emit(job.id, LeasesExtended(current.number, sorted(extended)))
-    return [table[one.node] for one in absent if is_proved_down(one, witness)]
+    return [table[absence.node] for absence in absent if is_proved_down(absence, witness)]
 
 
-def _absence(job: JobRecord, node: str, seen: NodeEntry | None, now: float) -> Absence | None:
+def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float) -> Absence | None:
+    """Describe the node's absence, or return None if it is connected and has reported recently."""
     member = job.state.nodes[node]
     lost = is_lost(job.state, member)
-    if seen is None:
+    if node_entry is None:
         return Absence(node, -math.inf, lost=lost)
-    if now - seen.heard >= ABSENT * job.spec.restart.lease_s:
-        seen.absent_at = now
-    elif seen.closed is None:
+
+    if now - node_entry.heard >= ABSENT * job.spec.restart.lease_s:
+        node_entry.absent_at = now
+    elif node_entry.closed is None:
         return None
-    return Absence(node, max(seen.heard, seen.renewed), seen.died if seen.boot == member.boot else None, lost)
+    return Absence(
+        node,
+        max(node_entry.heard, node_entry.renewed),
+        node_entry.died if node_entry.boot == member.boot else None,
+        lost,
+    )
 
 
-def _witness(seen: NodeEntry, job: str, attempt: int) -> Witness:
-    if not seen.serial:  # its connection is new, so nothing is known about its ranks
-        return Witness(seen.heard, seen.heard)
-    still_s = min((row.coll_age_s for row in seen.rows_of(job, attempt) if row.coll_seq), default=math.inf)
-    return Witness(max(seen.heard - still_s, seen.absent_at), seen.heard)
+def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
+    """Return the period in which this node was in contact and its ranks made no progress in collectives."""
+    if not node_entry.serial:  # its connection is new, so nothing is known about its ranks
+        return Witness(node_entry.heard, node_entry.heard)
+    still_s = min((row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.coll_seq), default=math.inf)
+    return Witness(max(node_entry.heard - still_s, node_entry.absent_at), node_entry.heard)

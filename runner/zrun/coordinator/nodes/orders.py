@@ -51,7 +51,10 @@ ACK_LEASE: Final = 0.1
 
 
 class Link:
-    """One agent's connection, from its Hello on."""
+    """One agent's connection, from its Hello on.
+
+    `send` queues frames, which a task in api/agents.py writes to the socket. None in the queue ends that task.
+    """
 
     def __init__(self, node: str, boot: str, opened: float = 0.0) -> None:
         self.node = node
@@ -61,13 +64,14 @@ class Link:
         self.frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
         self.closed_because = ""
         self.configured: set[str] = set()
+        """Jobs whose config has been sent over this connection."""
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
         self.requested_secrets: set[str] = set()
         self.workload: Workload | None = None
-        """Set if the agent's token confines it to one."""
+        """The Kubernetes workload to which the agent's token confines it, if any."""
         self.peer_lists: PeerLists | None = None
-        """Set if the agent has one too."""
+        """Shortens orders by the peer lists that the agent already has. None if the agent does not keep them."""
         self.reports = 0
         self.reader = UpReader()
 
@@ -110,7 +114,12 @@ class NodeOrders:
 
 
 class OrderBook:
-    """The newest order of every node; `lease_s` goes with each."""
+    """Holds the newest order of every node, and knows when to repeat it or to acknowledge a report.
+
+    Each change advances the node's `serial`, and the agent reports the serial that it has applied. Until that has
+    caught up, the node is `unconfirmed` and its order is sent again. An acknowledgement renews the agent's lease, and
+    every order counts as one.
+    """
 
     def __init__(self, keys: PeerKeys | None = None) -> None:
         self.nodes: dict[str, NodeOrders] = {}
@@ -133,17 +142,18 @@ class OrderBook:
             desired = self.nodes[node] = NodeOrders(boot)
         if desired.jobs.get(job) == order:
             return False
+
         desired.jobs[job] = order
         desired.serial += 1
         self.unconfirmed.add(node)
         return True
 
-    def rebuild(self, given: Iterable[tuple[str, str, str, JobOrder | None]]) -> None:
+    def rebuild(self, orders: Iterable[tuple[str, str, str, JobOrder | None]]) -> None:
         """Rebuild from (node, boot, job, order) tuples. The latest order identifies a node's current incarnation."""
         self.nodes.clear()
         self.unconfirmed.clear()
-        known = [(node, boot, job, order) for node, boot, job, order in given if order is not None]
-        for node, boot, job, order in sorted(known, key=lambda one: one[3].because):
+        known = [(node, boot, job, order) for node, boot, job, order in orders if order is not None]
+        for node, boot, job, order in sorted(known, key=lambda node_order: node_order[3].because):
             self.give(node, boot, job, order)
 
     def on_report(self, node: str, boot: str, obeyed: int, reported: set[str]) -> bool:
@@ -157,10 +167,10 @@ class OrderBook:
             desired.met, desired.serial = True, max(desired.serial, obeyed) + (1 if desired.jobs else 0)
         (self.unconfirmed.add if desired.jobs and obeyed < desired.serial else self.unconfirmed.discard)(node)
         if obeyed >= desired.serial:
-            done = [job for job, order in desired.jobs.items() if order.release and job not in reported]
-            for job in done:
+            released_jobs = [job for job, order in desired.jobs.items() if order.release and job not in reported]
+            for job in released_jobs:
                 del desired.jobs[job]
-            return bool(done)
+            return bool(released_jobs)
         return False
 
     def withdraw(self, node: str, job: str) -> None:
@@ -213,11 +223,13 @@ class OrderBook:
         order = self.order(link.node, link.boot, acked, lease_s)
         if order is None:
             return
-        new = [config for config in configs if config.job in order.jobs and config.job not in link.configured]
-        if new:
-            link.configured |= {config.job for config in new}
-            link.send(JobConfigs(new))
+
+        new_configs = [config for config in configs if config.job in order.jobs and config.job not in link.configured]
+        if new_configs:
+            link.configured |= {config.job for config in new_configs}
+            link.send(JobConfigs(new_configs))
         link.send(link.peer_lists.shorten(order) if link.peer_lists else order)
+
         desired = self.nodes[link.node]
         desired.sent_at = now
         desired.lease_s = lease_s

@@ -1,7 +1,8 @@
 """Derives job events from node reports, in a fixed order and without I/O.
 
-`EventSummary` records what the job machine has seen. It is rebuilt from the journal, so no event is repeated after a
-coordinator restart. A report that changes nothing yields no event.
+An agent repeats its whole state in every report, but the job's machine must hear of each fact only once.
+`derive_events` therefore compares a report with an `EventSummary` of what the machine has seen. The summary is rebuilt
+from the journal, so no event is repeated after a coordinator restart either.
 """
 
 import math
@@ -64,9 +65,11 @@ class EventSummary:
 
     heard: dict[str, NodeHeard] = field(default_factory=dict)
     waits: str = ""
+    """Why the job is waiting for nodes."""
     silent: set[str] = field(default_factory=set)
     failures: dict[tuple[str, int], list[dict[str, Any]]] = field(default_factory=dict)
     started: int = 0
+    """The newest attempt that has made a first step."""
     origin_unknown: bool = False
     """That attempt has not said where it resumed. It still may, if its first steps were a warm-up."""
     alive: int = 0
@@ -74,18 +77,20 @@ class EventSummary:
     running_since: dict[int, float] = field(default_factory=dict)
     """Attempt -> machine time at which all its nodes ran; not journaled, only delays."""
     verified: tuple[int, int] = (0, 0)
+    """The attempt and step of the newest journaled progress."""
     verified_at: float = 0.0
     looked_at: float = 0.0
     """Time of the last full row scan of a large attempt; not journaled."""
     ended: dict[int, set[str]] = field(default_factory=dict)
     """By attempt, the nodes that have reported its end; not journaled."""
     saved: set[tuple[int, int, str]] = field(default_factory=set)
+    """The attempt, step and tier of each checkpoint."""
     script_saved: tuple[int, int] = (0, 0)
     protection: ProtectionReported | None = None
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
     pruned: set[tuple[int, int]] = field(default_factory=set)
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
-    """By attempt."""
+    """The risks to a resume that each attempt has reported."""
     bad_losses: dict[int, BadLoss] = field(default_factory=dict)
     """The newest of each attempt."""
     findings: dict[int, dict[str, bool]] = field(default_factory=dict)
@@ -110,6 +115,7 @@ class EventSummary:
             case CoordinatorStarted():
                 self.heard.clear()
                 self.silent.clear()
+
             case RankEnded():
                 self.failures[event.node, event.attempt] = event.failures
             case AttemptStarted():
@@ -121,6 +127,7 @@ class EventSummary:
             case ProgressVerified():
                 self.verified = (event.attempt, event.step)
                 self.verified_at = at
+
             case CheckpointCommitted():
                 self.saved.add((event.attempt, event.step, event.tier))
             case ScriptSaved():
@@ -131,6 +138,7 @@ class EventSummary:
                 self.save_failed.add((event.attempt, event.step, event.error))
             case CheckpointsPruned():
                 self.pruned |= {(event.attempt, step) for step in event.steps}
+
             case RiskReported():
                 self.risks.setdefault(event.attempt, []).append(event.risk)
             case BadLossReported():
@@ -143,6 +151,7 @@ class EventSummary:
                 self.rolled = event.attempt
             case Suspended():
                 self.suspended = event.stopped
+
             case Waits():
                 self.waits = event.why
             case DurationOver():
@@ -155,12 +164,12 @@ class EventSummary:
     def new_findings(self, attempt: int, findings: Iterable[Finding]) -> list[FindingReported]:
         """Return an event for each finding that the journal lacks. Detectors may therefore repeat theirs."""
         known = dict(self.findings.get(attempt, {}))
-        found = []
+        events = []
         for finding in findings:
             if is_new_finding(finding, known):
                 known[finding.key] = finding.over
-                found.append(FindingReported(attempt, finding))
-        return found
+                events.append(FindingReported(attempt, finding))
+        return events
 
     def may_scan_rows(self, nodes: int, now: float) -> bool:
         """Return whether the rate limit allows scanning the rows of this many nodes."""
@@ -174,7 +183,7 @@ class EventSummary:
 
     def forget_before(self, attempt: int) -> None:
         """Drop details from before the previous attempt; agents no longer report them."""
-        self.failures = {key: v for key, v in self.failures.items() if key[1] >= attempt - 1}
+        self.failures = {key: failures for key, failures in self.failures.items() if key[1] >= attempt - 1}
         self.risks = {number: risks for number, risks in self.risks.items() if number >= attempt - 1}
         self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= attempt - 1}
         self.findings = {number: keys for number, keys in self.findings.items() if number >= attempt - 1}
@@ -194,50 +203,55 @@ class Assignment:
 
 
 def derive_events(
-    job: str, summary: EventSummary, seen: NodeEntry, table: NodeTable, assignment: Assignment, now: float
+    job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment, now: float
 ) -> list[Event]:
     """Return the new events in this node's latest report, in the order that the job machine requires."""
-    report = seen.job(job) or IDLE
-    found: list[Event] = []
+    report = node_entry.job(job) or IDLE
+    events: list[Event] = []
     if report.attempt:
-        found += _saves(summary, report)
-        found += _protection(summary, report)  # before the risks: a refusal among them is the later news
-        found += _risks(summary, report)
-        found += _bad_losses(summary, report)
-        found += summary.new_findings(report.attempt, report.findings)
+        events += _saves(summary, report)
+        events += _protection(summary, report)  # before the risks: a refusal among them is the later news
+        events += _risks(summary, report)
+        events += _bad_losses(summary, report)
+        events += summary.new_findings(report.attempt, report.findings)
     if report.attempt == assignment.attempt and (
-        (report.doing in _OVER and summary.is_first_or_last_end(seen.node, assignment))
+        (report.doing in _OVER and summary.is_first_or_last_end(node_entry.node, assignment))
         or summary.may_scan_rows(len(assignment.nodes), now)
     ):
         summary.looked_at = now
-        done = _done_by_all(job, summary, seen, table, assignment)
+        done = _done_by_all(job, summary, node_entry, table, assignment)
         if done is not None:
-            found += _progress(job, summary, report, done, table, assignment, now)
-    if report.failures and summary.failures.get((seen.node, report.attempt)) != report.failures:
-        found.append(RankEnded(seen.node, report.attempt, report.failures, _age(seen, report)))
+            events += _progress(job, summary, report, done, table, assignment, now)
+
+    if report.failures and summary.failures.get((node_entry.node, report.attempt)) != report.failures:
+        events.append(RankEnded(node_entry.node, report.attempt, report.failures, _age(node_entry, report)))
     if report.failures and report.attempt == assignment.attempt != summary.rolled:
-        found += call_roll(job, table, assignment.attempt, assignment.nodes, report)
-    heard = _node_heard_event(job, seen, report, assignment.devices)
-    if _has_changed(summary.heard.get(seen.node), heard):
-        found.insert(0 if report.doing in _STATE_FIRST else len(found), heard)
-    return found
+        events += call_roll(job, table, assignment.attempt, assignment.nodes, report)
+
+    heard = _node_heard_event(job, node_entry, report, assignment.devices)
+    if _has_changed(summary.heard.get(node_entry.node), heard):
+        events.insert(0 if report.doing in _STATE_FIRST else len(events), heard)
+    return events
 
 
 def _done_by_all(
-    job: str, summary: EventSummary, seen: NodeEntry, table: NodeTable, assignment: Assignment
+    job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment
 ) -> int | None:
     """Return the newest step completed by all ranks, or None if this node's report cannot have advanced it."""
-    own = seen.completed_of(job, assignment.attempt)
-    if own is None or (summary.started == assignment.attempt and (assignment.attempt, own) <= summary.verified):
+    node_step = node_entry.completed_of(job, assignment.attempt)
+    if node_step is None or (
+        summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified
+    ):
         return None
     return table.completed(job, assignment.attempt, assignment.nodes)
 
 
-def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:
-    ranks, step = seen.done_of(job, report.attempt) if report.attempt else (0, 0)
+def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:
+    """Describe the node's state for the job's machine. Texts and lists are cut short, as the event is journaled."""
+    ranks, step = node_entry.done_of(job, report.attempt) if report.attempt else (0, 0)
     return NodeHeard(
-        node=seen.node,
-        boot=seen.boot,
+        node=node_entry.node,
+        boot=node_entry.boot,
         doing=report.doing,
         attempt=report.attempt,
         seen=report.seen,
@@ -246,23 +260,23 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         stopped_at=report.stopped_at,
         saved_at=report.saved_at,
         term_seen=report.term_seen,
-        leaving_in_s=seen.report.leaving_in_s if seen.report else None,
-        leaving_why=seen.report.leaving_why[:300] if seen.report else "",
+        leaving_in_s=node_entry.report.leaving_in_s if node_entry.report else None,
+        leaving_why=node_entry.report.leaving_why[:300] if node_entry.report else "",
         step=step,
         ranks=ranks,
         warned=tuple(text[:300] for text in report.warnings if LINGERING_MARKER in text)[:8],
         stuck=tuple(text[:300] for text in report.left_behind if UNKILLABLE_MARKER in text)[:8],
         swept=tuple(text[:300] for text in report.swept),
-        address=seen.report.address if seen.report else "",
-        peer_port=seen.report.peer_port if seen.report else 0,
-        host=seen.report.host if seen.report else "",
+        address=node_entry.report.address if node_entry.report else "",
+        peer_port=node_entry.report.peer_port if node_entry.report else 0,
+        host=node_entry.report.host if node_entry.report else "",
         master_port=report.master_port,
         devices=devices,
-        labels=seen.report.labels if seen.report else {},
-        networks=seen.report.networks if seen.report else {},
+        labels=node_entry.report.labels if node_entry.report else {},
+        networks=node_entry.report.networks if node_entry.report else {},
         common=report.common,
-        hardware_problem=seen.vitals.hardware_problem[:300],
-        near_memory_limit=seen.vitals.near_memory_limit,
+        hardware_problem=node_entry.vitals.hardware_problem[:300],
+        near_memory_limit=node_entry.vitals.near_memory_limit,
         unwatched=report.unwatched,
         appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
         snapshot=report.snapshot,
@@ -281,7 +295,7 @@ def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
 
 
 def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
-    found: list[Event] = [
+    events: list[Event] = [
         CheckpointCommitted(
             report.attempt,
             checkpoint.step,
@@ -295,21 +309,24 @@ def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
         for checkpoint in report.checkpoints
         if (report.attempt, checkpoint.step, checkpoint.tier) not in summary.saved
     ]
+
     if (save := report.script_save) is not None and (report.attempt, save.step) > summary.script_saved:
-        found.append(ScriptSaved(report.attempt, save))
+        events.append(ScriptSaved(report.attempt, save))
+
     failed = {  # deduplicated: every rank reports the failure
-        (_as_int(lost.get("step")), str(lost.get("error", ""))): bool(lost.get("disk_full"))
-        for lost in report.save_failures
+        (_as_int(failure.get("step")), str(failure.get("error", ""))): bool(failure.get("disk_full"))
+        for failure in report.save_failures
     }
-    found += [
+    events += [
         SaveFailed(report.attempt, step, error, full)
         for (step, error), full in failed.items()
         if (report.attempt, step, error) not in summary.save_failed
     ]
+
     pruned = [step for step in report.pruned if (report.attempt, step) not in summary.pruned]
     if pruned:
-        found.append(CheckpointsPruned(report.attempt, pruned))
-    return found
+        events.append(CheckpointsPruned(report.attempt, pruned))
+    return events
 
 
 def _protection(summary: EventSummary, report: JobReport) -> list[Event]:
@@ -322,28 +339,28 @@ def _protection(summary: EventSummary, report: JobReport) -> list[Event]:
 
 def _risks(summary: EventSummary, report: JobReport) -> list[Event]:
     known = list(summary.risks.get(report.attempt, ()))
-    found: list[Event] = []
+    events: list[Event] = []
     for risk in report.resume_risks:
         if should_add(risk, known):
             known.append(risk)
-            found.append(RiskReported(report.attempt, risk))
-    return found
+            events.append(RiskReported(report.attempt, risk))
+    return events
 
 
 def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
     known = summary.bad_losses.get(report.attempt)
-    found: list[Event] = []
+    events: list[Event] = []
     for loss in report.bad_losses:
         if is_news(loss, known):
             known = loss
-            found.append(BadLossReported(report.attempt, loss))
+            events.append(BadLossReported(report.attempt, loss))
     if (
         known is not None
         and report.bad_losses
         and (updated := with_course(known, report.bad_losses[-1].course)) != known
     ):
-        found.append(BadLossReported(report.attempt, updated))
-    return found
+        events.append(BadLossReported(report.attempt, updated))
+    return events
 
 
 def _progress(
@@ -354,17 +371,18 @@ def _progress(
     `done` is the newest step completed by all ranks. It is passed in to avoid unpacking every row for each of a
     thousand nodes that finish in turn.
     """
-    found: list[Event] = []
+    events: list[Event] = []
     if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, done)):
         rows = table.rows(job, assignment.attempt, assignment.nodes) or {}
         started = _started(job, summary, [row for of_node in rows.values() for row in of_node], table, assignment, now)
         if started:
-            found.append(started)
+            events.append(started)
+
     if done and summary.verified < (assignment.attempt, done):
-        first = summary.verified[0] != assignment.attempt
-        if first or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
-            found.append(ProgressVerified(assignment.attempt, done))
-    return found
+        is_first = summary.verified[0] != assignment.attempt
+        if is_first or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
+            events.append(ProgressVerified(assignment.attempt, done))
+    return events
 
 
 def _resumed_late(report: JobReport, done: int) -> bool:
@@ -375,18 +393,27 @@ def _resumed_late(report: JobReport, done: int) -> bool:
 def _started(
     job: str, summary: EventSummary, ranks: Sequence[RankRow], table: NodeTable, assignment: Assignment, now: float
 ) -> AttemptStarted | None:
+    """Return the event of the attempt's start, or None if it is too early for that.
+
+    An attempt has started once all its ranks make steps. A script that shows no steps counts as started after ALIVE_S,
+    and gets a second event if steps do follow.
+    """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resumed = next((report for report in reports if report.resumed_step is not None), None)
     stepping = all(RowFlag.STEPPING in row.flags for row in ranks)
     if resumed is not None and resumed.resumed_step and all(report.doing is Doing.FINISHED for report in reports):
         stepping = True  # it has resumed a training that was already over, so no step will come
+
     if not stepping and summary.alive == assignment.attempt:
         return None
     if stepping and resumed is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
         return None  # heartbeats were read after rank events; the resume step arrives with the next report
+
     if not stepping:
         has_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
-        alive = all(row.phase is not Phase.BOOT for row in ranks) and all(r.doing is Doing.RUNNING for r in reports)
+        alive = all(row.phase is not Phase.BOOT for row in ranks) and all(
+            report.doing is Doing.RUNNING for report in reports
+        )
         if has_steps or not alive:
             summary.running_since.pop(assignment.attempt, None)
             return None
@@ -395,6 +422,7 @@ def _started(
         _, since_restore_s = _start_timings(job, table, assignment, now)
         if since_restore_s is not None and since_restore_s < ALIVE_S:
             return None  # a step is likely to follow, and the checks of the resume come with it
+
     restore_s, first_step_s = _start_timings(job, table, assignment, now) if stepping else (None, None)
     checks = [report.resume_verified for report in reports if report.resume_verified is not None]
     return AttemptStarted(
@@ -415,20 +443,23 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
     """Return the longest restore and the time since the last one ended, each only if every node has reported it."""
     restores = []
     ages = []
-    for seen in (table.nodes[node] for node in assignment.nodes):
-        if seen.report is None or (report := seen.job(job)) is None or report.restored_at is None:
+    for node_entry in (table.nodes[node] for node in assignment.nodes):
+        if node_entry.report is None or (report := node_entry.job(job)) is None or report.restored_at is None:
             return None, None
-        ages.append(seen.report.at - report.restored_at + now - seen.came)  # the nodes' clocks need not agree
+        ages.append(
+            node_entry.report.at - report.restored_at + now - node_entry.came
+        )  # the nodes' clocks need not agree
         restores += [] if report.restore_s is None else [report.restore_s]
+
     first_step_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
     known = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
     return max(restores) if known else None, first_step_s
 
 
-def _age(seen: NodeEntry, report: JobReport) -> float | None:
+def _age(node_entry: NodeEntry, report: JobReport) -> float | None:
     """Return the age of the first failure on the node's own clock. A timestamp of 0 means unknown."""
     times = [at for failure in report.failures if isinstance(at := failure.get("at"), int | float) and at > 0]
-    return max(0.0, seen.report.at - min(times)) if times and seen.report else None
+    return max(0.0, node_entry.report.at - min(times)) if times and node_entry.report else None
 
 
 def _as_int(value: object) -> int:

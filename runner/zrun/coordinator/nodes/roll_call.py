@@ -1,4 +1,7 @@
-"""Compares the ranks' positions after a failure, which may only show that they have taken different paths."""
+"""Checks whether a rank's failure is only a symptom of ranks that have taken different paths through the script.
+
+A *roll call* compares the ranks' *standings*: the collective that each has reached in each process group.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,6 +1,9 @@
 """The latest report from each node, with its arrival time and rank rows.
 
 Rows stay packed until first use and are then cached until the next report.
+
+A *row* is one rank's heartbeat. A *beat* is a short report with only the parts that change all the time, such as the
+rows. It is merged into the node's last full report when someone reads that.
 """
 
 import contextlib
@@ -137,10 +140,10 @@ class NodeEntry:
 
     def rows_of(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows; empty if the node reports another attempt or malformed rows."""
-        known = self._row_cache().rows
-        if (job, attempt) not in known:
-            known[job, attempt] = _unpacked(self.block(job, attempt))
-        return known[job, attempt]
+        cache = self._row_cache().rows
+        if (job, attempt) not in cache:
+            cache[job, attempt] = _unpacked(self.block(job, attempt))
+        return cache[job, attempt]
 
     def completed_of(self, job: str, attempt: int) -> int | None:
         """Return the newest step completed by all local ranks (0 for none), or None if there are no rows."""
@@ -149,18 +152,18 @@ class NodeEntry:
 
     def done_of(self, job: str, attempt: int) -> tuple[int, int]:
         """How many ranks of this attempt are here, and the newest step that all of them have completed."""
-        known = self._row_cache().done
-        if (job, attempt) not in known:
-            known[job, attempt] = count_completed(self.block(job, attempt))
-        return known[job, attempt]
+        cache = self._row_cache().done
+        if (job, attempt) not in cache:
+            cache[job, attempt] = count_completed(self.block(job, attempt))
+        return cache[job, attempt]
 
     def pace_of(self, job: str, attempt: int) -> Pace | None:
         """Return the local ranks' pace in this attempt, or None if there are no rows."""
-        known = self._row_cache().paces
-        if (job, attempt) not in known:
+        cache = self._row_cache().paces
+        if (job, attempt) not in cache:
             rows = self.block(job, attempt)
-            known[job, attempt] = pace([NodeRows(self.node, rows)]) if rows and not len(rows) % ROW.size else None
-        return known[job, attempt]
+            cache[job, attempt] = pace([NodeRows(self.node, rows)]) if rows and not len(rows) % ROW.size else None
+        return cache[job, attempt]
 
     def last_rows(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows from the latest report that had any."""
@@ -185,42 +188,46 @@ class NodeTable:
 
     def take(self, report: NodeReport, heard: float, came: float) -> NodeEntry | None:
         """Store a report and return its node; None if the report is stale or from another incarnation."""
-        seen = self.nodes.get(report.node)
-        if seen is None or seen.boot != report.boot or report.serial <= seen.serial:
+        node_entry = self.nodes.get(report.node)
+        if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.serial:
             return None
-        seen.take(report)
-        seen.heard = heard
-        seen.came = came
-        seen.silent = False
-        return seen
+        node_entry.take(report)
+        node_entry.heard = heard
+        node_entry.came = came
+        node_entry.silent = False
+        return node_entry
 
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
         """Like `take`, for a report in which only the heartbeat part changed."""
-        seen = self.nodes.get(node)
-        if seen is None or not 0 < seen.serial < serial:
+        node_entry = self.nodes.get(node)
+        if node_entry is None or not 0 < node_entry.serial < serial:
             return None
-        seen.take_beat(serial, beat)
-        seen.heard = heard
-        seen.came = came
-        seen.silent = False
-        return seen
+        node_entry.take_beat(serial, beat)
+        node_entry.heard = heard
+        node_entry.came = came
+        node_entry.silent = False
+        return node_entry
 
     def rows(self, job: str, attempt: int, nodes: Iterable[str]) -> dict[str, list[RankRow]] | None:
         """Return rows by node, or None unless all these nodes have reported this attempt."""
-        found: dict[str, list[RankRow]] = {}
+        rows_by_node: dict[str, list[RankRow]] = {}
         for node in nodes:
-            seen = self.nodes.get(node)
-            rows = seen.rows_of(job, attempt) if seen else []
+            node_entry = self.nodes.get(node)
+            rows = node_entry.rows_of(job, attempt) if node_entry else []
             if not rows:
                 return None
-            found[node] = rows
-        return found or None
+            rows_by_node[node] = rows
+        return rows_by_node or None
 
     def completed(self, job: str, attempt: int, nodes: Iterable[str]) -> int | None:
         """Return the newest step completed by all ranks, or None unless all nodes have reported this attempt."""
-        seen = [self.nodes.get(node) for node in nodes]
-        blocks = [NodeRows(one.node, one.block(job, attempt)) for one in seen if one is not None]
-        if len(blocks) < len(seen) or not all(block.count for block in blocks):
+        node_entries = [self.nodes.get(node) for node in nodes]
+        blocks = [
+            NodeRows(node_entry.node, node_entry.block(job, attempt))
+            for node_entry in node_entries
+            if node_entry is not None
+        ]
+        if len(blocks) < len(node_entries) or not all(block.count for block in blocks):
             return None
         return pace(blocks).completed
 

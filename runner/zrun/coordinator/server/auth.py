@@ -71,6 +71,7 @@ class AuthMiddleware:
         if scope["type"] not in {"http", "websocket"}:
             await self._app(scope, receive, send)
             return
+
         headers = Headers(scope=scope)
         refusal = self._refusal(scope, headers)
         with_headers = _with_headers(send)
@@ -83,13 +84,16 @@ class AuthMiddleware:
             await _deny_socket(refusal, scope, receive, send)
 
     def _refusal(self, scope: Scope, headers: Headers) -> Response | None:
+        """Return the response that refuses the request, or None if it may proceed."""
         if not self._host_known(headers.get("host", "")):
             hint = "use the coordinator's address, or start it with --allow-host NAME"
             return JSONResponse({"error": "unrecognized Host header", "hint": hint}, 421)
+
         method = scope.get("method", "GET")
         grant, by_cookie = self._authenticate(headers)
         if method not in {"GET", "HEAD"} and not _is_same_origin(headers, needed=by_cookie):
             return JSONResponse({"error": "cross-origin requests are not allowed"}, 403)
+
         if scope["path"] in self._open:
             return None
         if grant is not None and not (by_cookie and scope["type"] == "websocket"):  # browsers cannot be agents
@@ -98,6 +102,7 @@ class AuthMiddleware:
                 return None
             error = f"a token with scope {grant.scope} is not allowed to do this"
             return JSONResponse({"error": error, "hint": "`zrun token` prints the admin token"}, 403)
+
         if is_agent_request(scope["type"], method, scope["path"]) and self.accepts_agent_token(_bearer(headers)):
             return None
         return self._reject(scope, headers)
@@ -117,16 +122,17 @@ class AuthMiddleware:
 
     def _authenticate(self, headers: Headers) -> tuple[Grant | None, bool]:
         """Return the request's valid credential, if any, and whether it came from the session cookie."""
-        found = self._keys.of_token(_bearer(headers), self._wall())
-        if found is not None:
-            return found, False
+        grant = self._keys.of_token(_bearer(headers), self._wall())
+        if grant is not None:
+            return grant, False
+
         # Other services on this host share the cookie header; their malformed cookies must not hide ours.
         cookie = cookie_parser("; ".join(headers.getlist("cookie"))).get(self._keys.cookie)
         session = self._keys.of_session(cookie, self._wall()) if cookie is not None else None
         return session, session is not None
 
-    def _host_known(self, given: str) -> bool:
-        name = _host_of(given)
+    def _host_known(self, host_header: str) -> bool:
+        name = _host_of(host_header)
         if name in self._names:
             return True
         if not self._any_address:
@@ -153,11 +159,12 @@ def _bearer(headers: Headers) -> str:
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def _host_of(given: str) -> str:
-    given = given.strip().lower()
-    if given.startswith("["):
-        return given[1:].partition("]")[0]
-    return given.rpartition(":")[0] if given.count(":") == 1 else given
+def _host_of(host_header: str) -> str:
+    """Return the host without its port, and without the brackets of an IPv6 address."""
+    host_header = host_header.strip().lower()
+    if host_header.startswith("["):
+        return host_header[1:].partition("]")[0]
+    return host_header.rpartition(":")[0] if host_header.count(":") == 1 else host_header
 
 
 def rate_limit_response(wait_s: int) -> Response:
@@ -197,6 +204,8 @@ async def _deny_socket(refusal: Response, scope: Scope, receive: Receive, send: 
 
 
 def adapt_send_for_websocket(send: Send) -> Send:
+    """Return a `send` through which an ordinary HTTP response can refuse a WebSocket handshake."""
+
     async def sending(message: Message) -> None:
         kind = message["type"]
         if "headers" in message:

@@ -24,19 +24,23 @@ class IncompleteRequests:
         self._most = most
         self._open: OrderedDict[LimitedHttp, None] = OrderedDict()
 
-    def begins(self, one: "LimitedHttp") -> None:
-        self._open[one] = None
-        self._open.move_to_end(one)
+    def begins(self, connection: "LimitedHttp") -> None:
+        self._open[connection] = None
+        self._open.move_to_end(connection)
         if len(self._open) > self._most:
             oldest, _ = self._open.popitem(last=False)
             oldest.abort()
 
-    def ends(self, one: "LimitedHttp") -> None:
-        self._open.pop(one, None)
+    def ends(self, connection: "LimitedHttp") -> None:
+        self._open.pop(connection, None)
 
 
 class LimitedHttp(HttpToolsProtocol):
-    """An HTTP connection that enforces the limits."""
+    """An HTTP connection that enforces the limits.
+
+    It extends the callbacks of uvicorn's parser. `_wait` starts a timer that aborts the connection, and `_done` cancels
+    it once the request is complete.
+    """
 
     def __init__(self, unfinished: IncompleteRequests, **options: Any) -> None:
         super().__init__(**options)

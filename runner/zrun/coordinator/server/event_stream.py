@@ -47,17 +47,21 @@ class EventStream(StreamingResponse):
 
 
 async def _with_keepalives(events: Events) -> Events:
+    """Yield the events, and a keepalive during each long wait.
+
+    The next event is awaited as a task, because a timeout on the generator itself would cancel and end it.
+    """
     while True:
-        coming = asyncio.ensure_future(anext(events, None))
+        next_event = asyncio.ensure_future(anext(events, None))
         try:
-            while not (await asyncio.wait({coming}, timeout=KEEPALIVE_S))[0]:
+            while not (await asyncio.wait({next_event}, timeout=KEEPALIVE_S))[0]:
                 yield _KEEPALIVE
-            if (text := coming.result()) is None:
+            if (text := next_event.result()) is None:
                 return
             yield text
         except BaseException:
-            if coming.done():
+            if next_event.done():
                 await events.aclose()
             else:
-                coming.cancel()  # ends `events` where it waits
+                next_event.cancel()  # ends `events` where it waits
             raise

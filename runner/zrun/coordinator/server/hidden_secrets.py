@@ -19,6 +19,7 @@ from zrun.core.strings.redact import Redactor
 FOR_VIEWER: Final = "zrun-for-viewer"
 """The header of a request that is made on a viewer's behalf."""
 _STRING: Final = re.compile(r'(?P<identifies>"(?:job|state)": ?)?"(?:[^"\\]|\\.)*+"(?P<key>:)?')
+"""Matches a JSON string. The group `key` marks an object's key, and `identifies` a job's id or state."""
 _redactor = lru_cache(4)(Redactor)
 
 
@@ -33,9 +34,10 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
     async def hiding_app(scope: Scope, receive: Receive, send: Send) -> None:
         async def hiding_send(message: Message) -> None:
             if message["type"] == "http.response.start":
+                # Hiding changes the body's length.
                 del MutableHeaders(scope=message)["content-length"]
             elif (redactor := _redactor(secrets())).finds(text := message.get("body", b"").decode()):
-                message["body"] = _STRING.sub(lambda found: _hide(found, redactor), text).encode()
+                message["body"] = _STRING.sub(lambda string: _hide(string, redactor), text).encode()
             await send(message)
 
         hides = scope["type"] == "http" and scope["path"].startswith("/api/") and is_for_viewer(scope)
@@ -44,5 +46,5 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
     return hiding_app
 
 
-def _hide(found: re.Match[str], redactor: Redactor) -> str:
-    return found[0] if found["identifies"] or found["key"] else json.dumps(redactor.text(json.loads(found[0])))
+def _hide(string: re.Match[str], redactor: Redactor) -> str:
+    return string[0] if string["identifies"] or string["key"] else json.dumps(redactor.text(json.loads(string[0])))

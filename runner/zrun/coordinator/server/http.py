@@ -78,6 +78,7 @@ class Listener:
                 f"binding to {host} would send tokens and secrets over the network in the clear",
                 "pass --tls-cert and --tls-key, or --plain-http on a trusted network",
             )
+
         self.host = host
         self.aliases = aliases
         self._log = log
@@ -134,6 +135,7 @@ class Listener:
             self._log.info("token reloaded", why="SIGHUP")
         except (ZrunError, OSError) as error:
             self._log.warning("token reload failed", why=str(error))
+
         if self._certificate is None:
             return
         try:
@@ -176,6 +178,7 @@ def bind(host: str, port: int) -> socket.socket:
         sock = socket.socket(family, socket.SOCK_STREAM)
     except OSError as error:
         raise UsageError(f"{host!r} is not an address of this machine: {error}") from error
+
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
@@ -195,9 +198,10 @@ def read_token(path: Path) -> str:
         create_exclusive(path, (secrets.token_hex(32) + "\n").encode())
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     with os.fdopen(handle) as file:
-        facts = os.fstat(file.fileno())
+        status = os.fstat(file.fileno())
         token = file.read(4096).strip()
-    if facts.st_uid != os.geteuid() or facts.st_mode & 0o077:
+
+    if status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise ZrunError(f"{path} is readable by other users", f"chmod 600 {path}")
     if len(token) < 16 or not token.isascii() or not token.isprintable():
         raise ZrunError(f"{path} does not contain a valid token", f"remove it to generate a new one: rm {path}")

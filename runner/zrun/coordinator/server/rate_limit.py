@@ -18,6 +18,8 @@ _ADDRESSES: Final = 10_000
 
 
 class AuthRateLimiter:
+    """Counts each address's failures in fixed windows. Of too many addresses, it forgets the least recent."""
+
     def __init__(self, log: FilteringBoundLogger, clock: Callable[[], float] = time.monotonic) -> None:
         self._log = log
         self._clock = clock
@@ -27,14 +29,15 @@ class AuthRateLimiter:
     def record_failure(self, peer: str, what: str) -> int:
         """Record a failure. Return the seconds to wait, or 0 if the address is below the limit."""
         now = self._clock()
-        place = _network(peer)
-        began, count = self._seen.pop(place, (now, 0))
+        network = _network(peer)
+        began, count = self._seen.pop(network, (now, 0))
         if now - began >= WINDOW_S:
             began = now
             count = 0
-        self._seen[place] = (began, count + 1)
+        self._seen[network] = (began, count + 1)
         while len(self._seen) > _ADDRESSES:
             self._seen.popitem(last=False)
+
         if count < MAX_FAILURES:
             self._log.warning("access refused", peer=peer, why=what)
             return 0

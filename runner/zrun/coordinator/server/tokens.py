@@ -31,23 +31,23 @@ class Keys:
         # Cookies are shared between the ports of a host, so each coordinator needs its own cookie name.
         self.cookie = f"zrun-{hashlib.sha256(b'name' + token.encode()).hexdigest()[:8]}"
 
-    def of_token(self, given: str, now: float) -> Grant | None:
+    def of_token(self, token: str, now: float) -> Grant | None:
         """Return what a token grants at Unix time `now`, or None if it is invalid."""
-        return Grant(Scope.ADMIN) if is_same(given, self._token) else read(self._token, given, now)
+        return Grant(Scope.ADMIN) if is_same(token, self._token) else read(self._token, token, now)
 
     def signed(self, body: str) -> str:
         """Return `body` with a signature that is valid until the admin token changes."""
         return sign(self._token, "node", body)
 
-    def is_signed(self, given: str) -> bool:
-        return is_same(given, self.signed(given.rpartition(".")[0]))
+    def is_signed(self, token: str) -> bool:
+        return is_same(token, self.signed(token.rpartition(".")[0]))
 
-    def of_session(self, given: str, now: float) -> Grant | None:
-        return read(self._token, given, now, _SESSION)
+    def of_session(self, token: str, now: float) -> Grant | None:
+        return read(self._token, token, now, _SESSION)
 
-    def new_session(self, given: str, now: float) -> str | None:
+    def new_session(self, token: str, now: float) -> str | None:
         """Exchange an admin or viewer token for a session that does not outlive it. Return None for other tokens."""
-        grant = self.of_token(given, now)
+        grant = self.of_token(token, now)
         if grant is None or grant.scope not in _DASHBOARD_SCOPES:
             return None
         until = int(now) + SESSION_S
@@ -64,10 +64,11 @@ def is_allowed(grant: Grant, kind: str, method: str, path: str) -> bool:
     if grant.scope is Scope.ADMIN:
         return True
     if grant.scope is Scope.WORKLOAD:
-        known = kind == "http" and _WORKLOAD_REQUESTS.fullmatch(f"{method} {path}") is not None
-        return known or is_agent_request(kind, method, path)
+        is_workload_route = kind == "http" and _WORKLOAD_REQUESTS.fullmatch(f"{method} {path}") is not None
+        return is_workload_route or is_agent_request(kind, method, path)
     if kind == "websocket" or grant.scope is Scope.AGENT:
         return grant.scope is Scope.AGENT and is_agent_request(kind, method, path)
+
     reads = method in {"GET", "HEAD"}
     if grant.scope is Scope.VIEWER:
         return reads or (method, path) == ("POST", "/logout")
