@@ -30,7 +30,12 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     """Register our environment, minus launcher variables and secrets, as the job's. Call before the replay."""
     spec, _ = read_spec(folder)
     variables = env.snapshot()
-    inherited, dropped = (env.without_own(variables), []) if spec.torchrun else env.without_launchers(variables)
+    dropped: list[str] = []
+    if spec.torchrun:
+        inherited = env.without_own(variables)
+    else:
+        inherited, dropped = env.without_launchers(variables)
+
     secrets = {name: variables[name] for name in spec.secret_names if name in variables}
     missing = [name for name in spec.secret_names if name not in variables]
     if missing:

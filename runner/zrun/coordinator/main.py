@@ -354,8 +354,11 @@ class Coordinator:
 
         while True:
             await asyncio.sleep(deleted_files.CHECK_S)
-            if states != (states := [job.state.state for job in self.cluster.jobs.values()]):
+            previous_states = states
+            states = [job.state.state for job in self.cluster.jobs.values()]
+            if states != previous_states:
                 watch.hurry()
+
             if watch.is_due(time.monotonic()) and await asyncio.to_thread(is_restorable):
                 watch.restore_own_log()
                 self.log.warning("restoring the run directory", why="it was deleted")

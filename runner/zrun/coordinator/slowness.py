@@ -29,7 +29,9 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     if current is None or job.state.stage not in TRAINING | LEAVING or now - job.watch.timed_at < EVERY_S:
         return
     job.watch.timed_at = now
-    sampled = current.nodes[:: -(-len(current.nodes) // SAMPLED_NODES)]
+
+    stride = -(-len(current.nodes) // SAMPLED_NODES)  # rounded up
+    sampled = current.nodes[::stride]
     accounts: dict[int, Account] = {}
     loader = None
     for name in sampled:

@@ -98,32 +98,65 @@ class Sweep:
     def run(self) -> None:
         """One sweep over everything."""
         cluster = self.cluster
-        before, self._swept = self._swept, self._monotonic()
+        previous_sweep = self._swept
+        self._swept = self._monotonic()
         silence = cluster.silence.sweep(self._swept)
         self._correct_clock_jump()
-        absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
-        if self._swept - before >= absent_s:  # this process stalled, so no agent was in contact
-            for node_entry in cluster.table.nodes.values():
-                node_entry.absent_at = silence
-        quiet = [s for s in cluster.table.nodes.values() if s.closed is not None or silence - s.heard >= absent_s]
-        self._review_leases({node_entry.node for node_entry in quiet})  # first, because a timer may declare a node lost
+
+        quiet_nodes = self._find_quiet_nodes(silence, since_sweep_s=self._swept - previous_sweep)
+        # Leases come first, because a timer may declare a node lost.
+        self._review_leases({node_entry.node for node_entry in quiet_nodes})
         self.fire_timers()
         cluster.check_progress()
-        for node_entry in quiet:
+        for node_entry in quiet_nodes:
             self._check_node(node_entry, silence)
-            link = cluster.links.get(node_entry.node)
-            if link is not None and silence - max(node_entry.heard, link.opened) >= IDLE_TIMEOUT_S:
-                link.close(f"no report for {IDLE_TIMEOUT_S:.0f} s")
-            if node_entry.closed is not None and silence - node_entry.closed >= GONE_S:
-                self._forget(node_entry)
+            self._expire_node(node_entry, silence)
+
+        self._send_due_messages()
+        self._write_run_files()
+        self._watch_jobs()
+        self._poll_node_checks()
+        self._allocate(silence)
+
+    def _find_quiet_nodes(self, silence: float, since_sweep_s: float) -> list[NodeEntry]:
+        """Return the nodes that are disconnected, or absent by the standard of the shortest lease."""
+        cluster = self.cluster
+        absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
+        if since_sweep_s >= absent_s:  # this process stalled, so no agent was in contact
+            for node_entry in cluster.table.nodes.values():
+                node_entry.absent_at = silence
+
+        return [
+            node_entry
+            for node_entry in cluster.table.nodes.values()
+            if node_entry.closed is not None or silence - node_entry.heard >= absent_s
+        ]
+
+    def _expire_node(self, node_entry: NodeEntry, silence: float) -> None:
+        """Close a connection that has long been idle, and forget a node that has long been gone."""
+        link = self.cluster.links.get(node_entry.node)
+        if link is not None and silence - max(node_entry.heard, link.opened) >= IDLE_TIMEOUT_S:
+            link.close(f"no report for {IDLE_TIMEOUT_S:.0f} s")
+        if node_entry.closed is not None and silence - node_entry.closed >= GONE_S:
+            self._forget(node_entry)
+
+    def _send_due_messages(self) -> None:
+        cluster = self.cluster
         for node in cluster.book.due(cluster.clock.now()):
             cluster.send_order(node)
         for node in cluster.book.overdue(cluster.clock.now()):
             cluster.acknowledge(node)
+
+    def _write_run_files(self) -> None:
+        cluster = self.cluster
         for job in list(cluster.jobs.values()):
             job.run_files.retry_failed_writes()
             job.series.save(cluster.clock.now(), over=job.state.over)
         cluster.write_queue.verdicts(cluster.jobs.values())
+
+    def _watch_jobs(self) -> None:
+        """Check each live job. Those with the oldest full check go first, because the time may not suffice for all."""
+        cluster = self.cluster
         until = self._monotonic() + WATCH_S
         for job in sorted(cluster.live.values(), key=lambda job: job.watch.looked_at):
             with self._errors.job(job.id):
@@ -133,11 +166,13 @@ class Sweep:
                 self._sample_series(job)
                 check_slowness(cluster, job)
                 job.views.look_for_standstill()
+
+    def _poll_node_checks(self) -> None:
+        cluster = self.cluster
         for name, checked in cluster.node_checks.poll_jobs():
             cluster.emit(name, checked)
         for name, failed in cluster.node_checks.poll_spares():
             cluster.emit(name, failed)
-        self._allocate(silence)
 
     def fire_timers(self) -> None:
         """Emit TimerFired for every machine whose deadline has passed."""
@@ -245,7 +280,8 @@ class Sweep:
         if current is not None and not current.down and job.series.is_usage_due(now):
             table = self.cluster.table.nodes
             nodes = current.assignments
-            spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]
+            stride = -(-len(nodes) // ALL_CHARTED_NODES)  # rounded up
+            spread = nodes[::stride]
             usage = [
                 (
                     table[assignment.node].vitals,

@@ -4,9 +4,9 @@ The detector runs only while the attempt should be running and all its ranks rep
 individually would take most of a core, so large attempts first get a vectorized health check.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import structs
 
@@ -26,6 +26,8 @@ from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
 from zrun.decisions.root_cause.disagreement import KINDS_WITH_PATHS
 from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.wire.report import JobReport
+
+_Value = TypeVar("_Value")
 
 _ODD: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)
 _ORDINARY: Final = int(RowFlag.ALIVE | RowFlag.STEPPING)
@@ -111,21 +113,17 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     standings = {
         rank: positions for node in by_node for rank, positions in cluster.table.nodes[node].standings(job.id).items()
     }
-    errors = {
-        int(rank): text for report in reports for rank, text in report.communicator_errors.items() if rank.isdecimal()
-    }
-    detector.stages = {int(rank): own for report in reports for rank, own in report.stages.items() if rank.isdecimal()}
-    detector.waiting = {
-        int(rank): how for report in reports for rank, how in report.waiting.items() if rank.isdecimal()
-    }
-    detector.meetings = {
-        int(rank): position for report in reports for rank, position in report.meetings.items() if rank.isdecimal()
-    }
+    errors = _merge_by_rank(report.communicator_errors for report in reports)
+    detector.stages = _merge_by_rank(report.stages for report in reports)
+    detector.waiting = _merge_by_rank(report.waiting for report in reports)
+    detector.meetings = _merge_by_rank(report.meetings for report in reports)
     detector.session = all(report.session for report in reports)
-    detector.collective = collective_limit(
-        watchdog, max((report.collective_limit_s for report in reports), default=0.0)
+    collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
+    detector.collective = collective_limit(watchdog, collective_limit_s)
+
+    events = detector.look(
+        rows, now, age, nodes, resumed_step=current.resumed_step, phase_names=names, standings=standings, errors=errors
     )
-    events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings, errors)
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
@@ -177,13 +175,19 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
     )
 
 
-def _by_rank(texts: dict[str, str]) -> dict[int, str]:
-    return {int(rank): text for rank, text in texts.items() if rank.isdecimal()}
+def _by_rank(values: Mapping[str, _Value]) -> dict[int, _Value]:
+    """Convert the keys to numbers, because a report has its ranks as text."""
+    return {int(rank): value for rank, value in values.items() if rank.isdecimal()}
+
+
+def _merge_by_rank(values_of_nodes: Iterable[Mapping[str, _Value]]) -> dict[int, _Value]:
+    return {rank: value for values in values_of_nodes for rank, value in _by_rank(values).items()}
 
 
 def _is_due(job: JobRecord, now: float) -> bool:
     due = now - job.watch.quick_checked_at >= QUICK_CHECK_S
-    job.watch.quick_checked_at = now if due else job.watch.quick_checked_at
+    if due:
+        job.watch.quick_checked_at = now
     return due
 
 
@@ -232,8 +236,11 @@ def _is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     if isinstance(event, Suspended):
         return event.stopped != job.journaled.suspended
     before = job.journaled.suspected
-    if event.cleared or before is None:
-        return not event.cleared or before is not None
+    if event.cleared:
+        return before is not None
+    if before is None:
+        return True
+
     if {path.where for path in before.paths} != {path.where for path in event.paths}:
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")

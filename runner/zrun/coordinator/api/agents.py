@@ -62,17 +62,18 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
             cluster.log.warning("agent rejected", why=why)
             await _close(socket, BAD_FRAME, why)
             return
-        if link is not None:
-            await _serve(cluster, socket, link)
-            node_entry = cluster.table.nodes.get(link.node)
-            if (
-                node_entry is not None
-                and node_entry.boot == link.boot
-                and not node_entry.connected
-                and socket.client is not None
-            ):
-                probes.add(probe := asyncio.create_task(probe_agent(cluster, node_entry, socket.client.host)))
-                probe.add_done_callback(probes.discard)
+
+        if link is None:
+            return
+        await _serve(cluster, socket, link)
+
+        # Unless the agent is back already, find out whether it has died.
+        node_entry = cluster.table.nodes.get(link.node)
+        if node_entry is None or node_entry.boot != link.boot or node_entry.connected or socket.client is None:
+            return
+        probe = asyncio.create_task(probe_agent(cluster, node_entry, socket.client.host))
+        probes.add(probe)  # the loop holds only a weak reference to a task
+        probe.add_done_callback(probes.discard)
 
     return agents
 
@@ -233,10 +234,11 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
         case NodeReport():
             if (message.node, message.boot) != (link.node, link.boot):
                 raise ProtocolError(f"a report of {message.node!r} on the connection of {link.node!r}")
-            if (own := link.workload) and not (
-                message.labels.get(WORKLOAD) == own.uid and all(map(own.owns_job, message.jobs))
-            ):  # it would be given other jobs, with their secrets
-                raise ProtocolError(f"a pod of {own.name} may serve only its own workload")
+            if workload := link.workload:
+                # Under another label, the pod would be given other jobs, with their secrets.
+                has_own_label = message.labels.get(WORKLOAD) == workload.uid
+                if not has_own_label or not all(map(workload.owns_job, message.jobs)):
+                    raise ProtocolError(f"a pod of {workload.name} may serve only its own workload")
             cluster.report(link, message)
         case Lines():
             for line in message.lines:
@@ -268,17 +270,22 @@ def leave(cluster: Cluster, link: Link, why: str) -> None:
     del cluster.links[link.node]
     node_entry = cluster.table.nodes.get(link.node)
     if node_entry is not None:
-        node_entry.connected, node_entry.closed, node_entry.closed_because = False, cluster.silence.now, why
+        node_entry.connected = False
+        node_entry.closed = cluster.silence.now
+        node_entry.closed_because = why
     cluster.log.info("agent disconnected", node=link.node, boot=link.boot, why=why)
 
 
 def request_stacks(cluster: Cluster, job: str, into: str) -> list[str]:
     """Request stack dumps from the connected nodes of the latest attempt, and return their names."""
     current = cluster.jobs[job].state.current
-    asked = [node for node in (current.nodes if current else ()) if node in cluster.links]
-    for node in asked:
+    if current is None:
+        return []
+
+    connected_nodes = [node for node in current.nodes if node in cluster.links]
+    for node in connected_nodes:
         cluster.links[node].send(Stacks(job, into))
-    return asked
+    return connected_nodes
 
 
 async def _write(socket: WebSocket, link: Link) -> None:

@@ -156,11 +156,9 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
         session = keys.new_session(_parse_token(await request.body(), is_form=is_form), time.time())
         if session is None:
             wait = wrong.record_failure(request.client.host if request.client else "", "wrong token for the dashboard")
-            return (
-                rate_limit_response(wait)
-                if wait
-                else errors.error_response(401, "invalid token", "`zrun token JOB` prints it")
-            )
+            if wait:
+                return rate_limit_response(wait)
+            return errors.error_response(401, "invalid token", "`zrun token JOB` prints it")
 
         response = RedirectResponse("/", 303) if is_form else Response(status_code=204)
         response.set_cookie(

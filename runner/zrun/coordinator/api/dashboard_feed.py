@@ -71,17 +71,13 @@ class DashboardFeed:
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
         assigned = job.state.current.nodes if job.state.current is not None else ()
-        latest = [
-            node_entry.job(job.id)
-            for name in assigned
-            if (node_entry := self._cluster.table.nodes.get(name)) is not None
-        ]
-        last = [
-            node_entry.last(job.id)
-            for name in assigned
-            if (node_entry := self._cluster.table.nodes.get(name)) is not None
-        ]
-        copies = [(one.memory.step, one.memory.bytes) if one and one.memory else None for one in latest]
+        table = self._cluster.table.nodes
+        node_entries = [table[name] for name in assigned if name in table]
+        latest = [node_entry.job(job.id) for node_entry in node_entries]
+        # Once the ranks have gone, only an earlier report still describes them.
+        last = [node_entry.last(job.id) for node_entry in node_entries]
+        copies = [(report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest]
+
         return LiveReports(
             blocks=[self._block(job, name) for name in assigned],
             total_steps=max((report.total_steps for report in last if report), default=0),

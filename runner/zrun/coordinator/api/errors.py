@@ -34,8 +34,11 @@ def install(app: "FastAPI") -> None:
     @app.exception_handler(RequestValidationError)
     async def invalid_input(_request: Request, error: RequestValidationError) -> JSONResponse:
         """Report invalid fields without echoing their values, which may be secrets."""
-        text = "; ".join(f"{'.'.join(map(_sanitize, one['loc']))}: {one['msg']}" for one in error.errors()[:10])
-        return error_response(422, text or "invalid request")
+        problems = []
+        for problem in error.errors()[:10]:
+            field = ".".join(map(_sanitize, problem["loc"]))
+            problems.append(f"{field}: {problem['msg']}")
+        return error_response(422, "; ".join(problems) or "invalid request")
 
     @app.exception_handler(HTTPException)
     async def http_error(_request: Request, error: HTTPException) -> JSONResponse:

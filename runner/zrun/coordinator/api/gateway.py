@@ -20,8 +20,9 @@ from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth.tokens import LOCKED_OUT_PATH
 
-_MOST: Final = 4096
-_LONGEST: Final = 320
+# Anyone can send such requests, so what is remembered of them is bounded.
+_MAX_LOCKED_OUT: Final = 4096
+_LONGEST_PATH: Final = 320
 
 
 class LockedOut:
@@ -35,7 +36,7 @@ class LockedOut:
 
     def note(self, path: str) -> None:
         """Called with the path of each request that had no valid token."""
-        if path.startswith(f"{LOCKED_OUT_PATH}/") and len(path) <= _LONGEST and len(self._nodes) < _MOST:
+        if path.startswith(f"{LOCKED_OUT_PATH}/") and len(path) <= _LONGEST_PATH and len(self._nodes) < _MAX_LOCKED_OUT:
             name, _, node = path.removeprefix(f"{LOCKED_OUT_PATH}/").partition("/")
             if node and node.isprintable():
                 self._nodes[node] = name

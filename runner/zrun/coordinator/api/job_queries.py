@@ -196,13 +196,13 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
         attempts unless `attempt` is set.
         """
         line_filter = Filter(
-            frozenset(int(r) for r in rank.split(",")) if rank else None,
-            node,
-            level,
-            _parse_time(since) or "",
-            logs.compile_pattern(grep),
-            stream,
-            logs.LONGEST_MATCH,
+            ranks=frozenset(int(number) for number in rank.split(",")) if rank else None,
+            node=node,
+            level=level,
+            oldest=_parse_time(since) or "",
+            grep=logs.compile_pattern(grep),
+            stream=stream,
+            longest_match=logs.LONGEST_MATCH,
         )
         query = logs.LogQuery(tail, attempt, first_error, follow, after)
         return await asyncio.to_thread(_lines, record, query, line_filter)

@@ -38,21 +38,26 @@ def serve_launch(commands: Commands, full_api: ASGIApp) -> ASGIApp:
     """Return an application for authenticated requests, which passes to `full_api` what it does not answer."""
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
-        found = _PATH.fullmatch(scope["path"]) if _is_from_admin(scope) else None
-        record = commands.cluster.find(found["job"]) if found else None
-        if found is None or record is None or scope["method"] != ("POST" if found["what"] else "GET"):
+        route = _PATH.fullmatch(scope["path"]) if _is_from_admin(scope) else None
+        record = commands.cluster.find(route["job"]) if route else None
+        if route is None or record is None:
             await full_api(scope, receive, send)
-        elif not found["what"]:
+            return
+
+        command = route["what"]
+        request = Request(scope, receive)
+        if scope["method"] == "GET" and not command:
             await _json_response(job_status(record), 200)(scope, receive, send)
-        elif not _has_short_json(request := Request(scope, receive)):
-            await full_api(scope, receive, send)
-        else:
+        elif scope["method"] == "POST" and command and _has_short_json(request):
             try:
                 body = await request.body()
             except ClientDisconnect:
                 return
-            response = await _execute(commands, request, record, found["what"], body)
-            await (response or full_api)(scope, _replay(body, receive), send)
+            response = await _execute(commands, request, record, command, body)
+            responder = response or full_api
+            await responder(scope, _replay(body, receive), send)
+        else:
+            await full_api(scope, receive, send)
 
     return app
 

@@ -207,7 +207,9 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
     live = {job.id: job.state.attempt for job in jobs if not job.state.over}
     for node_entry in nodes:
         report = node_entry.report if node_entry.connected else None
-        for job in report.jobs if report is not None else ():
+        if report is None:
+            continue
+        for job in report.jobs:
             usage = node_entry.usage(job, live[job]) if job in live else None
             if usage is None or not usage.ranks:
                 continue
@@ -239,7 +241,8 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
             continue
         quarantined.add_metric([node_entry.node], bool(cluster.roster.closed(node_entry.node, now)))
         problem.add_metric([node_entry.node], bool(node_entry.vitals.hardware_problem))
-        if gpus := node_entry.vitals.gpu_readings if node_entry.connected else ():
+        gpus = node_entry.vitals.gpu_readings if node_entry.connected else ()
+        if gpus:
             used.add_metric([node_entry.node], sum(gpu.memory_used_bytes for gpu in gpus))
             total.add_metric([node_entry.node], sum(gpu.memory_bytes for gpu in gpus))
         if rates := [gpu.utilization for gpu in gpus if gpu.utilization is not None]:
@@ -249,11 +252,14 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
 
 def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:
     """Return, by job, the worst values among the node's ranks. `live` maps each live job to its attempt."""
-    found: dict[str, RowSummary] = {}
     report = node_entry.report
-    for job, job_report in report.jobs.items() if report is not None else ():
+    if report is None:
+        return {}
+
+    summaries: dict[str, RowSummary] = {}
+    for job, job_report in report.jobs.items():
         if live.get(job) == job_report.attempt:
             with contextlib.suppress(ValueError):  # rows from an incompatible agent
-                if (values := worst(job_report.rows)) is not None:
-                    found[job] = values
-    return found
+                if (summary := worst(job_report.rows)) is not None:
+                    summaries[job] = summary
+    return summaries

@@ -65,12 +65,17 @@ def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
     now = cluster.clock.now()
     vitals = node_entry.vitals
     conduct = cluster.roster.conduct.get(node_entry.node)
-    closed = cluster.closed(node_entry)
-    away = "" if node_entry.connected else node_entry.closed_because or "no report since the coordinator started"
+
+    reason = cluster.closed(node_entry)
+    state = "closed" if reason else "ok"
+    if not node_entry.connected:
+        state = "away"
+        reason = node_entry.closed_because or "no report since the coordinator started"
+
     return {
         "node": node_entry.node,
-        "state": "away" if away else "closed" if closed else "ok",
-        "reason": away or closed,
+        "state": state,
+        "reason": reason,
         "jobs": sorted(job for job in cluster.shares.get(node_entry.node, ()) if job in cluster.live),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),

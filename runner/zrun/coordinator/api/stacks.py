@@ -60,8 +60,9 @@ def groups(by_rank: dict[str, str]) -> list[StackGroup]:
     ranks_by_stack: dict[str, list[int]] = {}
     for rank, text in by_rank.items():
         ranks_by_stack.setdefault(_ADDRESS.sub("0x…", text), []).append(int(rank))
-    ordered = sorted(ranks_by_stack.items(), key=lambda item: (-len(item[1]), item[1]))
-    return [{"ranks": ranks, "stack": stack} for stack, ranks in ordered]
+
+    stack_groups: list[StackGroup] = [{"ranks": ranks, "stack": stack} for stack, ranks in ranks_by_stack.items()]
+    return sorted(stack_groups, key=lambda group: (-len(group["ranks"]), group["ranks"]))
 
 
 def _is_real_dir(directory: Path) -> bool:

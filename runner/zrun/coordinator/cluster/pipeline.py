@@ -187,8 +187,10 @@ class EventPipeline:
                 case _:
                     pass  # the other actions only affect run files
 
-        if (entry.job is None and job.state.over and not actions) or (job.run_files.removed and not live):
-            return  # a finished job is unchanged, or this is a replay for a deleted run directory
+        if entry.job is None and job.state.over and not actions:
+            return  # an event for all jobs has left this finished one unchanged
+        if job.run_files.removed and not live:
+            return  # a replay must not write to a deleted run directory
         if live:
             self._write_queue.put(job, entry, actions)
             self._state.changed(job.id)

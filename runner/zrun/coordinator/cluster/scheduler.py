@@ -26,6 +26,7 @@ RETURN_S: Final = 1.0
 """A node that reconnects within this time is not reported as gone."""
 PAUSE_FACTOR: Final = 9.0
 """Pause between runs in a large cluster, as a multiple of the last run's duration."""
+LARGE_CLUSTER_NODES: Final = 100
 MAX_ROUNDS: Final = 10
 
 
@@ -65,26 +66,25 @@ class Scheduler:
         finally:
             self._running = False
             now = time.monotonic()
-            self._rest_until = now + PAUSE_FACTOR * (now - began) if len(self._cluster.table.nodes) > 100 else 0.0
+            is_large = len(self._cluster.table.nodes) > LARGE_CLUSTER_NODES
+            self._rest_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
     def _claim(self, job: JobRecord) -> ResourceRequest:
         spec = job.spec
         state = job.state
-        need = spec.resources if self.counted else WHOLE_NODE
-        most = max(spec.nodes_min, spec.nodes_max)
-        on = occupied_nodes(state)
-        spoiled = frozenset(node for node in on if state.nodes[node].stuck)
+        nodes_in_use = occupied_nodes(state)
+
         return ResourceRequest(
-            job.id,
-            need,
-            required_nodes(state) or spec.nodes_min,
-            most,
-            state.stage in NEEDS_NODES,
-            on,
-            job.offers,
-            max(spec.placement.spares, replacements_wanted(state)),
-            lambda node: self._unwanted(job, node),
-            spoiled,
+            job=job.id,
+            need=spec.resources if self.counted else WHOLE_NODE,
+            least=required_nodes(state) or spec.nodes_min,
+            most=max(spec.nodes_min, spec.nodes_max),
+            hungry=state.stage in NEEDS_NODES,
+            settled=nodes_in_use,
+            offered=job.offers,
+            spares=max(spec.placement.spares, replacements_wanted(state)),
+            unwanted=lambda node: self._unwanted(job, node),
+            spoiled=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
         )
 
     def _unwanted(self, job: JobRecord, node: str) -> str:
@@ -107,9 +107,13 @@ class Scheduler:
         cluster = self._cluster
         nodes_by_job: dict[str, dict[str, Devices]] = {}
         for name, node_entry in cluster.table.nodes.items():
-            for job in node_entry.report.jobs if node_entry.report is not None else ():
-                if job not in cluster.live and job in cluster.jobs and node_entry.report.jobs[job].doing not in DEAD:  # type: ignore[union-attr]
+            if node_entry.report is None:
+                continue
+            for job, job_report in node_entry.report.jobs.items():
+                is_finished = job not in cluster.live and job in cluster.jobs
+                if is_finished and job_report.doing not in DEAD:
                     nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].offers.get(name)
+
         return [
             ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, hungry=False, settled=nodes)
             for job, nodes in nodes_by_job.items()

@@ -228,7 +228,9 @@ class EnvironmentStore:
         environment = self._environments.get(submitted.job) or JobEnvironment(
             {name: str(value) for name, value in read_json(Path(submitted.run_dir, ENV_FILE)).items()}
         )
-        record = JobRecord(entry, submitted, environment, file_writer, table, clock, self._log, saved_state)
+        record = JobRecord(
+            entry, submitted, environment, file_writer, table, clock, log=self._log, saved_state=saved_state
+        )
         self._jobs[record.id] = record
         return record
 

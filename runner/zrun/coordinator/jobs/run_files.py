@@ -77,7 +77,15 @@ class RunFiles:
     def write(self, entry: Entry, actions: list[Action], incidents: dict[int, Incident]) -> None:
         """Append a line for the event and for each action, and rewrite the incidents that changed."""
         lines = [event_line(entry), *(decision_line(entry, action) for action in actions)]
-        skip = 0 if entry.n > self._last else len(lines) if entry.n < self._last else self._lines_of_last
+
+        # During a replay, skip the lines that an earlier coordinator has written.
+        if entry.n < self._last:
+            skip = len(lines)
+        elif entry.n == self._last:
+            skip = self._lines_of_last
+        else:
+            skip = 0
+
         for line in lines[skip:]:
             text = json.dumps(self._redactor.value(line), ensure_ascii=False, default=str)
             self._file_writer.append_line(self.folder.root, self.folder.events, text)

@@ -35,7 +35,10 @@ SPEED_WINDOW_S: Final = 1800.0
 SHORTEST_WINDOW_S: Final = 2.0
 _AXES: Final = ("at_s", "attempt", "step")
 _STEP_TIME: Final = "step_s"
-_MIN, _MAX, _NON_FINITE = _SUFFIXES = (":min", ":max", ":non_finite")
+_MIN: Final = ":min"
+_MAX: Final = ":max"
+_NON_FINITE: Final = ":non_finite"
+_SUFFIXES: Final = (_MIN, _MAX, _NON_FINITE)
 _INVALID: Final = (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError)
 
 Columns = dict[str, list[float | None]]
@@ -53,7 +56,8 @@ class Series:
         self._file_writer = file_writer
 
         self.saves = SaveTime()
-        self._steps, self._usage = Points(), Points(FIRST_EVERY_S)
+        self._steps = Points()
+        self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
         self._names: set[str] = set()
         self._omitted = False
@@ -92,7 +96,10 @@ class Series:
     @property
     def steps_per_s(self) -> float | None:
         """The speed in wall time, with everything that the script does between its steps."""
-        (began, first), (ended, last) = (self._marks[0], self._marks[-1]) if self._marks else ((0.0, 0), (0.0, 0))
+        if not self._marks:
+            return None
+        began, first = self._marks[0]
+        ended, last = self._marks[-1]
         return _round((last - first) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
 
     def add_reported(self, now: float, data: ChartData) -> None:
@@ -253,8 +260,9 @@ class Series:
             usage = Points(max(FIRST_EVERY_S, float(stored["every_s"])))
             for point in _from_columns(stored["columns"], "step"):
                 steps.add(point.attempt, point.x, point.at, point.values)
-            for point in _from_columns(stored["usage"], "at_s") if "usage" in stored else ():
-                usage.add(point.attempt, point.x, point.at, point.values)
+            if "usage" in stored:
+                for point in _from_columns(stored["usage"], "at_s"):
+                    usage.add(point.attempt, point.x, point.at, point.values)
 
             self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
             loss = _stored_loss(stored)

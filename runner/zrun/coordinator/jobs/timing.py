@@ -129,7 +129,10 @@ class WatchdogState:
     def mean_account(self, attempt: int) -> Account | None:
         """Return the latest mean of the attempt's time accounts, from a sample of its nodes."""
         slowness = self._slowness  # read once: Prometheus asks from another thread
-        return slowness[1].mean if slowness is not None and slowness[0] == attempt else None
+        if slowness is None:
+            return None
+        watched_attempt, watch = slowness
+        return watch.mean if watched_attempt == attempt else None
 
     @property
     def learned(self) -> LearnedTimings | None:

@@ -137,16 +137,15 @@ class JobViews:
     def restore_from_verdict(self, verdict: dict[str, Any]) -> None:
         """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
         self._measured = verdict.get("measured")
-        if self._job.over and (verdict.get("state"), verdict.get("attempt")) == (
-            self._job.state.value,
-            self._job.attempt,
-        ):
+        is_current = verdict.get("state") == self._job.state.value and verdict.get("attempt") == self._job.attempt
+        if self._job.over and is_current:
             unjournaled = ("nodes", "total_steps", "step_s", "time")
             self._restored = {name: verdict[name] for name in unjournaled if verdict.get(name)}
 
     def _with_restored(self, view: _Verdict) -> _Verdict:
         """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
-        view["measured"], view["loss"] = self._first_steps(), self.series.loss
+        view["measured"] = self._first_steps()
+        view["loss"] = self.series.loss
         if self._restored and self._job.over and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._restored})
         return view
@@ -205,6 +204,8 @@ class JobViews:
         last = node_entry.last(job)
         over = self._job.over
         current_report = last if over else report
+        shown_report = report or current_report  # a released job is shown as it was last reported
+
         return LiveNode(
             accounts=unpack_accounts(current_report.accounts)
             if current_report and current_report.attempt == attempt
@@ -213,9 +214,9 @@ class JobViews:
             connected=node_entry.connected,
             rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
             total_steps=(report.total_steps if report else 0) or (last.total_steps if last else 0),
-            metrics=report.metrics if report else last.metrics if last and over else {},
+            metrics=shown_report.metrics if shown_report else {},
             phase_names=node_entry.phase_names(job),
-            warnings=report.warnings if report else last.warnings if last and over else (),
+            warnings=shown_report.warnings if shown_report else (),
             standings=node_entry.standings(job),
             left_behind=report.left_behind if report else (),
             host=node_entry.vitals.host,

@@ -140,7 +140,8 @@ class Journal:
                 if (entry := self._decode(row, on_damage)) is not None:
                     self.last_at = entry.at
                     yield entry
-            self.last_n, self._next = last, last + 1
+            self.last_n = last
+            self._next = last + 1
             self.last_at = at if isinstance(at, float) else self.last_at
         except errors as error:
             raise self._store.damaged(_cause(error)) from error
@@ -205,8 +206,10 @@ class Journal:
             batch.append(self._waiting.get(timeout=BEAT_S if self.shared else None))
             while True:
                 batch.append(self._waiting.get_nowait())
-        states = {one.job: one for one in batch if isinstance(one, StateRow)}
-        return [one for one in batch if one and isinstance(one, dict)], list(states.values()), None in batch
+
+        rows = [row for row in batch if row and isinstance(row, dict)]
+        newest_states = {row.job: row for row in batch if isinstance(row, StateRow)}
+        return rows, list(newest_states.values()), None in batch
 
     def _commit_with_retries(self, rows: list[dict[str, Any]], states: list[StateRow], listener: Listener) -> bool:
         """Commit with retries. Returns False if the journal is closed first. Raises LeadLostError."""
@@ -231,7 +234,10 @@ class Journal:
     def _commit(self, rows: list[dict[str, Any]], states: list[StateRow]) -> None:
         self._committing_since = time.monotonic()
         try:
-            self._store.commit(rows, [asdict(one) for one in states]) if rows or states else self._store.beat()
+            if rows or states:
+                self._store.commit(rows, [asdict(state) for state in states])
+            else:
+                self._store.beat()
         finally:
             self._committing_since = None
 

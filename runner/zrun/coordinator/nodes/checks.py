@@ -171,10 +171,16 @@ class NodeChecks:
             spares = spares_to_check(job.state)
             if not spares or periodic.attempt != job.state.attempt:
                 periodic.check = None  # the restart may have interrupted it
-            if periodic.check is None and now >= periodic.due and len(ready := self._connected(job, spares)) > 1:
-                periodic.check, periodic.attempt = self._check(job, ready), job.state.attempt
+
+            if periodic.check is None and now >= periodic.due:
+                ready_spares = self._connected(job, spares)
+                if len(ready_spares) > 1:  # a test needs a pair
+                    periodic.check = self._check(job, ready_spares)
+                    periodic.attempt = job.state.attempt
+
             if periodic.check is not None and (verdict := periodic.check.poll()) is not None:
-                periodic.check, periodic.due = None, now + SPARE_CHECK_S
+                periodic.check = None
+                periodic.due = now + SPARE_CHECK_S
                 if verdict.faulty:
                     events.append((name, SparesFailed(verdict.faulty)))
         return events

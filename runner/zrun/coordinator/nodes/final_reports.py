@@ -52,7 +52,18 @@ def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
         report = read_final_report(folder, assignment.node, assignment.boot, attempt.number)
         if report is None:
             return []
-        reports.append(NodeReport(assignment.node, assignment.boot, 1, 0, {job.id: report}, Vitals(), 0.0))
+
+        reports.append(
+            NodeReport(
+                assignment.node,
+                assignment.boot,
+                serial=1,
+                order_serial=0,
+                jobs={job.id: report},
+                vitals=Vitals(),
+                at=0.0,
+            )
+        )
     return reports
 
 
@@ -61,7 +72,9 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
     if not reports or _running_attempt(job) is not attempt:
         return
     job.log.info("final reports recovered", attempt=attempt.number, why="all nodes finished while out of contact")
-    table, now = NodeTable(), cluster.clock.now()  # not the cluster's table: these agents may no longer exist
+
+    table = NodeTable()  # not the cluster's table: these agents may no longer exist
+    now = cluster.clock.now()
     for report in reports:
         table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence.now, now)
         table.nodes[report.node].take(report)

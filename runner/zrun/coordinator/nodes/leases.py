@@ -28,8 +28,12 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
         return []
 
     now = cluster.silence.now
-    found = (_absence(job, name, table.get(name), now) for name in current.nodes if name in quiet or name not in table)
-    absent = [one for one in found if one is not None]
+    absent = []
+    for name in current.nodes:
+        if name in quiet or name not in table:
+            absence = _absence(job, name, table.get(name), now)
+            if absence is not None:
+                absent.append(absence)
     if not absent and not current.extended:
         return []
 

@@ -164,8 +164,16 @@ class OrderBook:
         desired.obeyed = obeyed
         if not desired.met or obeyed > desired.serial:
             # The agent follows an order from a previous or overlapping coordinator; ours must be newer.
-            desired.met, desired.serial = True, max(desired.serial, obeyed) + (1 if desired.jobs else 0)
-        (self.unconfirmed.add if desired.jobs and obeyed < desired.serial else self.unconfirmed.discard)(node)
+            desired.met = True
+            desired.serial = max(desired.serial, obeyed)
+            if desired.jobs:
+                desired.serial += 1
+
+        if desired.jobs and obeyed < desired.serial:
+            self.unconfirmed.add(node)
+        else:
+            self.unconfirmed.discard(node)
+
         if obeyed >= desired.serial:
             released_jobs = [job for job, order in desired.jobs.items() if order.release and job not in reported]
             for job in released_jobs:

@@ -214,14 +214,15 @@ def derive_events(
         events += _risks(summary, report)
         events += _bad_losses(summary, report)
         events += summary.new_findings(report.attempt, report.findings)
-    if report.attempt == assignment.attempt and (
-        (report.doing in _OVER and summary.is_first_or_last_end(node_entry.node, assignment))
-        or summary.may_scan_rows(len(assignment.nodes), now)
-    ):
-        summary.looked_at = now
-        done = _done_by_all(job, summary, node_entry, table, assignment)
-        if done is not None:
-            events += _progress(job, summary, report, done, table, assignment, now)
+
+    # Finding the job's progress reads the rows of all its nodes, so it is rate-limited.
+    if report.attempt == assignment.attempt:
+        is_urgent = report.doing in _OVER and summary.is_first_or_last_end(node_entry.node, assignment)
+        if is_urgent or summary.may_scan_rows(len(assignment.nodes), now):
+            summary.looked_at = now
+            done = _done_by_all(job, summary, node_entry, table, assignment)
+            if done is not None:
+                events += _progress(job, summary, report, done=done, table=table, assignment=assignment, now=now)
 
     if report.failures and summary.failures.get((node_entry.node, report.attempt)) != report.failures:
         events.append(RankEnded(node_entry.node, report.attempt, report.failures, _age(node_entry, report)))
@@ -297,14 +298,14 @@ def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
 def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
     events: list[Event] = [
         CheckpointCommitted(
-            report.attempt,
-            checkpoint.step,
-            checkpoint.batch,
-            checkpoint.path,
-            checkpoint.bytes,
-            checkpoint.seconds,
-            checkpoint.tier,
-            checkpoint.blocked_s,
+            attempt=report.attempt,
+            step=checkpoint.step,
+            batch=checkpoint.batch,
+            path=checkpoint.path,
+            bytes=checkpoint.bytes,
+            seconds=checkpoint.seconds,
+            tier=checkpoint.tier,
+            blocked_s=checkpoint.blocked_s,
         )
         for checkpoint in report.checkpoints
         if (report.attempt, checkpoint.step, checkpoint.tier) not in summary.saved
@@ -354,12 +355,11 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
         if is_news(loss, known):
             known = loss
             events.append(BadLossReported(report.attempt, loss))
-    if (
-        known is not None
-        and report.bad_losses
-        and (updated := with_course(known, report.bad_losses[-1].course)) != known
-    ):
-        events.append(BadLossReported(report.attempt, updated))
+
+    if known is not None and report.bad_losses:
+        updated_loss = with_course(known, report.bad_losses[-1].course)
+        if updated_loss != known:
+            events.append(BadLossReported(report.attempt, updated_loss))
     return events
 
 
@@ -449,7 +449,8 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
         ages.append(
             node_entry.report.at - report.restored_at + now - node_entry.came
         )  # the nodes' clocks need not agree
-        restores += [] if report.restore_s is None else [report.restore_s]
+        if report.restore_s is not None:
+            restores.append(report.restore_s)
 
     first_step_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
     known = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)

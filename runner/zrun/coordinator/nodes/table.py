@@ -73,9 +73,11 @@ class NodeEntry:
 
     def take(self, report: NodeReport | None) -> None:
         """Replace the report, or invalidate it with None."""
-        for job, job_report in self.report.jobs.items() if self.report is not None else ():
-            if job_report.rows:
-                self._last[job] = job_report
+        if self.report is not None:
+            for job, job_report in self.report.jobs.items():
+                if job_report.rows:
+                    self._last[job] = job_report
+
         self._report = report
         self._beat = None
         self._cache = None
@@ -126,17 +128,21 @@ class NodeEntry:
     def phase_names(self, job: str) -> dict[int, str]:
         """Rank -> name of the script's own phase it is in."""
         job_report = self.job(job)
-        return (
-            {int(rank): name for rank, name in job_report.phase_names.items() if rank.isdecimal()} if job_report else {}
-        )
+        if job_report is None:
+            return {}
+        return {int(rank): name for rank, name in job_report.phase_names.items() if rank.isdecimal()}
 
     def standings(self, job: str) -> dict[int, list[GroupPosition]]:
         """Return the collective positions of stalled ranks, skipping malformed entries."""
-        found: dict[int, list[GroupPosition]] = {}
-        for rank, positions in (job_report.standings if (job_report := self.job(job)) else {}).items():
+        job_report = self.job(job)
+        if job_report is None:
+            return {}
+
+        standings: dict[int, list[GroupPosition]] = {}
+        for rank, positions in job_report.standings.items():
             with contextlib.suppress(ValueError):
-                found[int(rank)] = [GroupPosition.unpack(one) for one in positions]
-        return found
+                standings[int(rank)] = [GroupPosition.unpack(position) for position in positions]
+        return standings
 
     def rows_of(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows; empty if the node reports another attempt or malformed rows."""

@@ -36,8 +36,11 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
             if message["type"] == "http.response.start":
                 # Hiding changes the body's length.
                 del MutableHeaders(scope=message)["content-length"]
-            elif (redactor := _redactor(secrets())).finds(text := message.get("body", b"").decode()):
-                message["body"] = _STRING.sub(lambda string: _hide(string, redactor), text).encode()
+            else:
+                redactor = _redactor(secrets())
+                text = message.get("body", b"").decode()
+                if redactor.finds(text):
+                    message["body"] = _STRING.sub(lambda string: _hide(string, redactor), text).encode()
             await send(message)
 
         hides = scope["type"] == "http" and scope["path"].startswith("/api/") and is_for_viewer(scope)
@@ -47,4 +50,6 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
 
 
 def _hide(string: re.Match[str], redactor: Redactor) -> str:
-    return string[0] if string["identifies"] or string["key"] else json.dumps(redactor.text(json.loads(string[0])))
+    if string["identifies"] or string["key"]:
+        return string[0]
+    return json.dumps(redactor.text(json.loads(string[0])))

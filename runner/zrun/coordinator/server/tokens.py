@@ -72,6 +72,11 @@ def is_allowed(grant: Grant, kind: str, method: str, path: str) -> bool:
     reads = method in {"GET", "HEAD"}
     if grant.scope is Scope.VIEWER:
         return reads or (method, path) == ("POST", "/logout")
-    own = f"/api/jobs/{grant.job}"
-    inside = path.removeprefix(own + "/") if path.startswith(own + "/") else None
-    return bool(grant.job) and ((reads and (path == own or inside is not None)) or inside in _WORKER_COMMANDS)
+
+    # The remaining scope is confined to one job, which it may read and send a few commands.
+    if not grant.job:
+        return False
+    job_path = f"/api/jobs/{grant.job}"
+    if path.startswith(job_path + "/"):
+        return reads or path.removeprefix(job_path + "/") in _WORKER_COMMANDS
+    return reads and path == job_path
