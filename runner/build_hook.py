@@ -9,6 +9,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
 class CommitHook(BuildHookInterface):  # type: ignore[type-arg]
+    """Adds a file with the commit to the build, without writing to the source tree."""
+
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         core = Path(self.root, "runner/zrun/core")
         module = runpy.run_path(str(core / "commit.py"))

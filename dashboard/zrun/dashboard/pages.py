@@ -29,28 +29,29 @@ OPEN_PATHS: Final = frozenset({"/login", *(_PREFIX + name for name in ("page.css
 
 
 def dashboard_router() -> "APIRouter":
-    """`/`, `/login`, `/assets/NAME`, `/assets/vendor/NAME`; names are looked up in memory, never on disk."""
+    """Return the routes of `/`, `/login` and `/assets/`. A requested name is looked up in memory, never on disk."""
     from fastapi import APIRouter  # slow, and the coordinator needs OPEN_PATHS first
 
-    found = served_files()
-    modules = sorted(name for name in found if name.endswith(".js") and name not in _CLASSIC)
+    contents = served_files()
+    modules = sorted(name for name in contents if name.endswith(".js") and name not in _CLASSIC)
     links = "\n  ".join(f'<link rel="modulepreload" href="{_PREFIX}{name}">' for name in modules)
-    found["page.html"] = found["page.html"].replace(_MODULES, links.encode())
+    contents["page.html"] = contents["page.html"].replace(_MODULES, links.encode())
+
     router = APIRouter(include_in_schema=False)
     for path, name in _PAGES.items():
-        router.add_api_route(path, _make_endpoint(found.pop(name), name), methods=["GET", "HEAD"])
-    for name, content in found.items():
+        router.add_api_route(path, _make_endpoint(contents.pop(name), name), methods=["GET", "HEAD"])
+    for name, content in contents.items():
         router.add_api_route(_PREFIX + name, _make_endpoint(content, name), methods=["GET", "HEAD"])
     return router
 
 
 def served_files() -> dict[str, bytes]:
-    """Name below /assets/ -> content."""
+    """Return the content of each file, by its name below /assets/."""
     from importlib.resources import files
 
-    here = files("zrun.dashboard")
-    own = {entry.name: entry.read_bytes() for entry in (here / "static").iterdir()}
-    vendored = {f"vendor/{entry.name}": entry.read_bytes() for entry in (here / "vendor").iterdir()}
+    package = files("zrun.dashboard")
+    own = {entry.name: entry.read_bytes() for entry in (package / "static").iterdir()}
+    vendored = {f"vendor/{entry.name}": entry.read_bytes() for entry in (package / "vendor").iterdir()}
     return {name: content for name, content in {**own, **vendored}.items() if name.rpartition(".")[2] in _TYPES}
 
 

@@ -28,7 +28,7 @@ _NOT_OURS: Final = "this fails without zrun: check the driver, torch and the NCC
 
 
 class Runs(Protocol):
-    """See gpu_runs.GpuRuns."""
+    """The trial jobs that the checks need. gpu_runs.GpuRuns starts them."""
 
     spec: JobSpec
 
@@ -38,18 +38,24 @@ class Runs(Protocol):
 
 
 def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
-    """Yield each result as soon as its run has ended."""
+    """Yield each result as soon as its run has ended.
+
+    The same training runs three times: under torchrun as the *reference*, under zrun as a *plain* unedited script, and
+    with a Session that suffers faults. A run has `ranks` only if all of them have finished.
+    """
     if error := runs.node_check(gpus).error:
         yield CheckResult("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
     else:
         yield CheckResult("node-check", Severity.OK, "computation and all-reduce work on every GPU")
     if gpus == 1:
         yield _skipped("peers", "communication between GPUs, and telling the faulty rank from others, need two GPUs")
+
     reference = runs.under_torchrun(gpus)
     if not reference.ranks:
         text = f"training under torchrun failed, so nothing else was tried: {reference.error}"
         yield CheckResult("torchrun", Severity.PROBLEM, text, _NOT_OURS)
         return
+
     pins = _is_on(runs.spec, "pinning")
     plain = runs.under_zrun(gpus, "pin" if pins else "plain")
     repeatable = True
@@ -66,6 +72,7 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
         yield _judge_weights(plain, reference, repeatable=repeatable)
         yield _judge_step_time(plains, references)
         yield _judge_pinning(plain) if pins else _skipped("pinning", "pinning is off")
+
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
     yield from _judge_faults(session, faults, gpus - 1)
@@ -75,6 +82,7 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
         yield _judge_resume(session, reference, bool(faults))
     elif session.error and not faults:
         yield CheckResult("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
+
     if plain.ranks or session.ranks:
         yield _judge_contexts([plain, session], reference)
 
@@ -92,6 +100,7 @@ def _weights(outcome: Outcome) -> list[str]:
 
 
 def _step_s(outcomes: Sequence[Outcome]) -> float:
+    """Return the step time of the fastest run, in which the slowest rank counts."""
     return float(min(max(rank["step_s"] for rank in outcome.ranks) for outcome in outcomes))
 
 
@@ -118,19 +127,23 @@ def _judge_step_time(plains: Sequence[Outcome], references: Sequence[Outcome]) -
 
 
 def _judge_pinning(outcome: Outcome) -> CheckResult:
-    seen = outcome.pinning
-    if not seen:
+    pinning = outcome.pinning
+    if not pinning:
         return CheckResult("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)
-    gib = seen["bytes"] / (1 << 30)
-    child_mib = max(0, seen["child_bytes"]) >> 20
-    if seen["child_bytes"] > seen["bytes"] / 2:
+
+    gib = pinning["bytes"] / (1 << 30)
+    child_mib = max(0, pinning["child_bytes"]) >> 20
+    if pinning["child_bytes"] > pinning["bytes"] / 2:
         text = f"each DataLoader worker gets its own copy of pinned memory: {child_mib} MiB of {gib:.1f} GiB"
         return CheckResult("pinning", Severity.PROBLEM, text, _NO_PINNING)
-    if not seen["pinned"]:
+    if not pinning["pinned"]:
         text = f"the driver refused to pin {gib:.1f} GiB, so saves and snapshots pause training for longer"
         return CheckResult("pinning", Severity.WARNING, text, _NO_PINNING)
-    text = f"pinning and filling {gib:.1f} GiB took {seen['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
-    if seen["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
+
+    text = (
+        f"pinning and filling {gib:.1f} GiB took {pinning['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
+    )
+    if pinning["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
         return CheckResult(
             "pinning", Severity.WARNING, f"{text}; steps may be slow while zrun pins memory", _NO_PINNING
         )
@@ -158,25 +171,30 @@ _FAULTS: Final = {
 
 
 def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[CheckResult]:
-    """Attempt N suffers fault N, so attempt N + 1 shows the recovery."""
-    incidents = {one["attempt"]: one for one in session.verdict.get("incidents", ()) if not one["suspicion"]}
-    attempts = {one["attempt"]: one for one in session.verdict.get("attempts", ())}
-    for number, (fault, (what, expected, way_out, why_not)) in enumerate(_FAULTS.items(), 1):
+    """Judge the detection of each fault on `rank`. Attempt N suffers fault N, so attempt N + 1 shows the recovery."""
+    incidents = {
+        incident["attempt"]: incident for incident in session.verdict.get("incidents", ()) if not incident["suspicion"]
+    }
+    attempts = {attempt["attempt"]: attempt for attempt in session.verdict.get("attempts", ())}
+
+    for number, (fault, (description, expected_class, way_out, why_not)) in enumerate(_FAULTS.items(), 1):
         incident = incidents.get(number)
         resumed = attempts.get(number + 1, {}).get("resumed_from")
         if fault not in faults:
-            yield _skipped(fault, f"{what}, because {why_not}")
+            yield _skipped(fault, f"{description}, because {why_not}")
         elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
-            yield _skipped(fault, f"{what}, because the job did not get that far")
-        elif incident is None or (incident["class"], incident["ranks"]) != (expected, [rank]):
+            yield _skipped(fault, f"{description}, because the job did not get that far")
+        elif incident is None or (incident["class"], incident["ranks"]) != (expected_class, [rank]):
             seen = (
                 f"reported as: {incident['headline']}" if incident else f"not reported: {session.error or 'it ended'}"
             )
-            yield CheckResult(fault, Severity.PROBLEM, f"{what} on rank {rank} was {seen}", way_out)
+            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {seen}", way_out)
         elif not resumed or (number == len(faults) and not session.ranks):
-            yield CheckResult(fault, Severity.PROBLEM, f"no recovery from {what}: {session.error}", _PLAIN_RESTART)
+            yield CheckResult(
+                fault, Severity.PROBLEM, f"no recovery from {description}: {session.error}", _PLAIN_RESTART
+            )
         else:
-            text = f"{what} on rank {rank} was named, and the job resumed at step {resumed['step']}"
+            text = f"{description} on rank {rank} was named, and the job resumed at step {resumed['step']}"
             yield CheckResult(fault, Severity.OK, f"{text} from {resumed['tier']}")
 
 
@@ -184,6 +202,7 @@ def _judge_overlap(spec: JobSpec, session: Outcome) -> CheckResult:
     checkpoint = spec.checkpoint
     if not (checkpoint.memory_overlap and checkpoint.memory_every != "off" and _is_on(spec, "snapshot-overlap")):
         return _skipped("overlap", "overlapped snapshots are off")
+
     if count := min(rank["overlapped"] for rank in session.ranks):
         text = f"overlapped snapshots were on, and {count} were verified; a job needs checkpoint.memory_overlap=true"
         return CheckResult("overlap", Severity.OK, text)
@@ -200,12 +219,13 @@ def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> CheckR
 
 
 def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> CheckResult:
-    """torch and NCCL may create contexts of their own, which are not zrun's fault."""
+    """Check that zrun adds no CUDA context. Those that torch and NCCL also create under torchrun do not count."""
     for outcome in outcomes:
-        for rank, (seen, usual) in enumerate(zip(outcome.ranks, reference.ranks, strict=False)):
-            if extra := sorted({*seen["contexts"]} - {*usual["contexts"]}):
+        for rank, (under_zrun, under_torchrun) in enumerate(zip(outcome.ranks, reference.ranks, strict=False)):
+            if extra := sorted({*under_zrun["contexts"]} - {*under_torchrun["contexts"]}):
                 text = f"rank {rank} has a context on GPU {extra[0]}, which it does not have under torchrun"
                 return CheckResult("contexts", Severity.PROBLEM, text, _NO_DEVICE_CALLS)
+
     single = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
     text = "each GPU has one context" if single else "zrun adds no context to those that exist under torchrun"
     return CheckResult("contexts", Severity.OK, text)

@@ -18,7 +18,7 @@ from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
 
 LIMIT_S: Final = 300
-"""For each run. One takes about 20 s, and the one with faults a minute."""
+"""The time limit of each run. One takes about 20 s, and the one with faults a minute."""
 _STOP_S: Final = 15.0
 _ZRUN: Final = tuple(own_command("zrun.cli.main"))
 _STAGE_LINE: Final = "zrun-check "
@@ -26,7 +26,7 @@ _STAGE_LINE: Final = "zrun-check "
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What one run left. `error` is empty if it succeeded, and `ranks` unless every rank finished its training."""
+    """What one run has left. `error` is empty if it succeeded. `ranks` is empty unless all finished training."""
 
     error: str = ""
     ranks: Sequence[Mapping[str, Any]] = ()
@@ -51,6 +51,7 @@ class GpuRuns:
     def __init__(self, folder: Path, scripts: Path, job: JobSpec | None, overrides: Sequence[str]) -> None:
         self._folder, self._node_check, self._overrides = folder, scripts / "node_check.py", overrides
         self._script = str(shutil.copy(scripts / "gpu_check.py", folder))  # its neighbours would shadow other modules
+
         self._file = folder / "job.yaml"
         fields = {
             "name": "doctor",
@@ -63,11 +64,12 @@ class GpuRuns:
         self._file.write_text(json.dumps(fields))
         self.spec = load_job(self._file, overrides=overrides)
         self._python = self.spec.python or default_python()
+
         inherited = env.without_launchers(env.snapshot())[0]
         inherited.pop(env.COORDINATOR, None)
         # A state directory of their own keeps the runs out of `zrun ls`.
-        own = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
-        self.variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own
+        own_variables = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+        self.variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own_variables
         self._count = 0
 
     def find_gpus(self) -> tuple[list[str], str]:
@@ -90,18 +92,19 @@ class GpuRuns:
 
     def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome:
         place = self._new_place(f"zrun-{mode}")
-        own = [
+        own_settings = [
             "nodes=1",
             f"nproc_per_node={ranks}",
             f"restart.max_restarts={len(faults)}",
             "checkpoint.dir=checkpoints",
         ]
-        own += [] if faults else ["watchdog.on_hang=notify"]  # slow pinning is to be measured, not ended
-        settings = [part for one in (*self._overrides, *own) for part in ("--set", one)]
+        own_settings += [] if faults else ["watchdog.on_hang=notify"]  # slow pinning is to be measured, not ended
+        settings = [part for setting in (*self._overrides, *own_settings) for part in ("--set", setting)]
         command = [*_ZRUN, "launch", str(self._file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
         return _collect(place, ranks, self._run(place, [[*command, "--", mode, str(place), *faults]]))
 
     def _new_place(self, name: str) -> Path:
+        """Create the folder for the next run's logs and results."""
         self._count += 1
         place = self._folder / f"{self._count}-{name}"
         place.mkdir()
@@ -113,12 +116,12 @@ class GpuRuns:
         with ExitStack() as stack:
             try:
                 processes = [self._start(stack, *pair) for pair in zip(commands, logs, strict=True)]
-                failed = _wait(processes)
+                failed_index = _wait(processes)
             except TimeoutError:
                 return f"no result within {LIMIT_S} s"
             except OSError as error:
                 return f"cannot run {error.filename}: {error.strerror}"
-        return "" if failed is None else _last_error(logs[failed], processes[failed].returncode)
+        return "" if failed_index is None else _last_error(logs[failed_index], processes[failed_index].returncode)
 
     def _start(self, stack: ExitStack, command: Sequence[str], log: Path) -> "subprocess.Popen[bytes]":
         with log.open("wb") as output:
@@ -156,6 +159,7 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
 
 
 def _last_error(log: Path, code: int) -> str:
+    """Return the line that best explains a failure: the first exception other than torchrun's, or the last line."""
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
     lines = [line for line in lines if line and not line.startswith(_STAGE_LINE)]
     errors = [line for line in lines if "Error: " in line and "ChildFailedError" not in line]
@@ -163,11 +167,11 @@ def _last_error(log: Path, code: int) -> str:
 
 
 def _collect(place: Path, ranks: int, error: str) -> Outcome:
-    seen = [_read(place / f"rank-{rank}.json") for rank in range(ranks)]
+    rank_results = [_read(place / f"rank-{rank}.json") for rank in range(ranks)]
     verdict: dict[str, Any] = next(filter(None, map(_read, place.glob("runs/*/verdict.json"))), {})
     if error and verdict.get("state") == "FAILED":
         error = str(verdict.get("reason") or error)
-    return Outcome(error, seen if all(seen) else (), _read(place / "pinning.json") or {}, verdict)
+    return Outcome(error, rank_results if all(rank_results) else (), _read(place / "pinning.json") or {}, verdict)
 
 
 def _read(file: Path) -> Any:

@@ -93,7 +93,7 @@ def _by_library() -> Iterator[tuple[str, list[Feature]]]:
 def summary(disabled: Collection[str]) -> Iterator[str]:
     """One line per library."""
     for library, features in _by_library():
-        names = (f"{one.name} (off)" if is_disabled(one, disabled) else one.name for one in features)
+        names = (f"{feature.name} (off)" if is_disabled(feature, disabled) else feature.name for feature in features)
         yield f"{library}: {', '.join(names)}"
 
 

@@ -1,4 +1,8 @@
-"""Turns the diagnostics collected on one node into results, without I/O."""
+"""Turns the diagnostics collected on one node into results, without I/O.
+
+The node's `facts` have one entry for each subject in _CHECKS. A check gets its own entry as `fact`, and all of them
+too. It yields *judgements*: a severity, a text, and a hint at the remedy.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -31,7 +35,7 @@ def judge_node(node: str, facts: Facts) -> list[CheckResult]:
                 CheckResult(subject, Severity.PROBLEM, f"{subject}: {fact['problem']}", _hint_for(subject, fact), node)
             )
         else:
-            results += [CheckResult(subject, weight, text, hint, node) for weight, text, hint in check(fact, facts)]
+            results += [CheckResult(subject, severity, text, hint, node) for severity, text, hint in check(fact, facts)]
     return results
 
 
@@ -43,15 +47,18 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
     cuda = f"CUDA {fact['cuda']}" if fact.get("cuda") else "CPU only"
     python = str(fact.get("version"))
     torch = str(fact.get("torch"))
+
     if problem := support.rank_problem(python, torch):
         yield Severity.PROBLEM, problem, "upgrade it, or set `python` in the job file to another interpreter"
         return
     yield Severity.OK, f"python {python}, torch {torch} ({cuda}{nccl})", ""
+
     if limitation := support.rank_limitation(python):
         yield Severity.NOTE, limitation, f"use Python {support.BYTECODE_RANGE} for the ranks"
     for library, version in {"torch": torch, **(fact.get("libraries") or {})}.items():
         if library in SUPPORTED and (text := versions.describe_untested(library, str(version))):
             yield Severity.NOTE, text, versions.ADVICE
+
     gpus = len((facts.get("gpus") or {}).get("found") or [])
     if gpus and not fact.get("cuda"):
         yield Severity.PROBLEM, f"{gpus} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED
@@ -63,6 +70,7 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
 def _system(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
         return  # an older agent
+
     missing = fact["unavailable"]
     if not missing:
         yield Severity.OK, "pidfd and memfd are available", ""
@@ -82,6 +90,7 @@ def _ptrace(fact: Facts, _: Facts) -> _Judgements:
     if fact.get("works") and (scope is None or scope < 2):
         yield Severity.OK, "native stack traces are available (ptrace)", ""
         return
+
     why = f"kernel.yama.ptrace_scope is {scope}" if scope is not None and scope >= 2 else str(fact.get("why"))
     hint = "`sysctl kernel.yama.ptrace_scope=1`; in a container add the capability SYS_PTRACE"
     yield Severity.NOTE, f"no native stack traces (Python stacks still work): {why}", hint
@@ -107,6 +116,7 @@ def _limits(fact: Facts, facts: Facts) -> _Judgements:
         yield Severity.WARNING, f"only {soft} open files per process: data loaders and sockets need more", hint
     else:
         yield Severity.OK, f"{'unlimited' if soft in _UNLIMITED else soft} open files per process", ""
+
     locked = fact["locked_memory"][0]
     if locked not in _UNLIMITED and (facts.get("gpus") or {}).get("found"):
         text = f"only {locked >> 10} KiB of memory may be locked: RDMA (InfiniBand, RoCE) cannot register its buffers"
@@ -122,6 +132,7 @@ def _ports(fact: Facts, _: Facts) -> _Judgements:
         yield Severity.WARNING, f"{len(taken)} of {fact['tried']} ports tried in {span} are taken", hint
     else:
         yield Severity.OK, f"ports {span} are free", ""
+
     outgoing = fact["outgoing"]
     if outgoing and outgoing[0] <= fact["last"] and outgoing[1] >= fact["first"]:
         hint = '`sysctl net.ipv4.ip_local_port_range="32768 60999"`'
@@ -133,43 +144,46 @@ def _disk(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
         yield Severity.NOTE, "disk not tested: no run directory was given", "pass a job file or --run-dir"
         return
-    kind = f"{fact['folder']} ({fact['kind'] or 'unknown file system'})"
+
+    disk = f"{fact['folder']} ({fact['kind'] or 'unknown file system'})"
     speed = f"{fact['write_bytes_s'] / 1e6:.0f} MB/s, fsync {fact['fsync_s'] * 1000:.1f} ms"
-    text = f"{kind}: {speed}, {fact['free_bytes'] / _GIB:.3g} GiB free"
+    text = f"{disk}: {speed}, {fact['free_bytes'] / _GIB:.3g} GiB free"
     if fact["free_bytes"] < LITTLE_DISK:  # too little was written to know its speed
         yield Severity.WARNING, text, "free disk space, or move runs and checkpoints: --run-dir, checkpoint.dir"
     elif fact["write_bytes_s"] < SLOW_DISK or fact["fsync_s"] > SLOW_SYNC_S:
         yield Severity.WARNING, text, "keep runs and checkpoints on a faster disk: --run-dir, checkpoint.dir"
     else:
         yield Severity.OK, text, ""
-    broken = [name for name, holds in fact["locks"].items() if not holds]
-    if broken:
-        text = f"{kind}: file locks do not work ({', '.join(broken)}): two launches could run the same job"
+
+    broken_locks = [name for name, holds in fact["locks"].items() if not holds]
+    if broken_locks:
+        text = f"{disk}: file locks do not work ({', '.join(broken_locks)}): two launches could run the same job"
         yield Severity.PROBLEM, text, locks.ADVICE
     elif fact["network"]:
-        text = f"{kind} is a network file system, where SQLite's write-ahead log does not work"
+        text = f"{disk} is a network file system, where SQLite's write-ahead log does not work"
         yield Severity.NOTE, text, "keep the coordinator's journal on a local disk: `zrun coordinator --dir`"
 
 
 def _gpus(fact: Facts, _: Facts) -> _Judgements:
-    found = fact["found"]
-    if not found and fact.get("devices"):
+    gpus = fact["found"]
+    if not gpus and fact.get("devices"):
         yield Severity.WARNING, "there are NVIDIA devices, but no nvidia-smi", "install the driver's tools on this node"
-    elif not found:
+    elif not gpus:
         yield Severity.OK, "no GPU", ""
     else:
-        drivers = ", ".join(sorted({one["driver"] for one in found}))
-        yield Severity.OK, f"{len(found)} x {found[0]['name']}, driver {drivers}", ""
-    for one in found:
-        name = f"GPU {one['index']}"
-        if one["uncorrected"].isdecimal() and int(one["uncorrected"]):
-            text = f"{name}: {one['uncorrected']} uncorrected ECC errors since the driver was loaded"
+        drivers = ", ".join(sorted({gpu["driver"] for gpu in gpus}))
+        yield Severity.OK, f"{len(gpus)} x {gpus[0]['name']}, driver {drivers}", ""
+
+    for gpu in gpus:
+        name = f"GPU {gpu['index']}"
+        if gpu["uncorrected"].isdecimal() and int(gpu["uncorrected"]):
+            text = f"{name}: {gpu['uncorrected']} uncorrected ECC errors since the driver was loaded"
             yield Severity.PROBLEM, text, "run `nvidia-smi -r` or reboot; if they recur, take the GPU out of service"
-        if one["pending_retirement"].lower() == "yes":
+        if gpu["pending_retirement"].lower() == "yes":
             yield Severity.WARNING, f"{name}: memory pages are pending retirement", "reboot this node when it is idle"
-        if one["ecc"].lower() == "disabled":
+        if gpu["ecc"].lower() == "disabled":
             text = f"{name}: ECC is off: bit flips can silently corrupt the weights"
-            yield Severity.WARNING, text, f"`nvidia-smi -i {one['index']} -e 1`, then reboot"
+            yield Severity.WARNING, text, f"`nvidia-smi -i {gpu['index']} -e 1`, then reboot"
 
 
 def _hardware(fact: Facts, _: Facts) -> _Judgements:

@@ -13,33 +13,35 @@ SKEW_S: Final = 1.0
 """Tolerated clock skew. Logs are merged by timestamp, but less than this is indistinguishable from latency."""
 
 _SAME: Final[dict[str, tuple[Callable[[Facts], Any], Severity, str]]] = {
-    "zrun": (lambda one: one["zrun"], Severity.WARNING, "install the same zrun everywhere"),
-    "python": (lambda one: one["python"].get("version"), Severity.WARNING, "use the same environment on all nodes"),
-    "torch": (lambda one: one["python"].get("torch"), Severity.PROBLEM, "install the same torch on every node"),
-    "NCCL": (lambda one: one["python"].get("nccl"), Severity.PROBLEM, "install the same torch on every node"),
+    "zrun": (lambda facts: facts["zrun"], Severity.WARNING, "install the same zrun everywhere"),
+    "python": (lambda facts: facts["python"].get("version"), Severity.WARNING, "use the same environment on all nodes"),
+    "torch": (lambda facts: facts["python"].get("torch"), Severity.PROBLEM, "install the same torch on every node"),
+    "NCCL": (lambda facts: facts["python"].get("nccl"), Severity.PROBLEM, "install the same torch on every node"),
     "GPU driver": (
-        lambda one: ", ".join(sorted({gpu["driver"] for gpu in one["gpus"].get("found") or []})) or None,
+        lambda facts: ", ".join(sorted({gpu["driver"] for gpu in facts["gpus"].get("found") or []})) or None,
         Severity.WARNING,
         "install the same driver on every node",
     ),
     "GPU": (
-        lambda one: f"{len(gpus)} x {gpus[0]['name']}" if (gpus := one["gpus"].get("found")) else "none",
+        lambda facts: f"{len(gpus)} x {gpus[0]['name']}" if (gpus := facts["gpus"].get("found")) else "none",
         Severity.WARNING,
         "the slowest GPU limits the job: select identical nodes with `placement`",
     ),
 }
+"""What should be the same on all nodes: how to read it from a node's facts, how bad a difference is, and the hint."""
 
 
 def compare_nodes(nodes: Mapping[str, Facts]) -> list[CheckResult]:
     """Return a result for each property that should match across nodes, and for the clocks."""
     results = []
-    for subject, (of, weight, hint) in _SAME.items():
+    for subject, (read_value, severity, hint) in _SAME.items():
         groups: dict[Any, list[str]] = defaultdict(list)
         for node, facts in nodes.items():
-            groups[of(facts)].append(node)
+            groups[read_value(facts)].append(node)
+
         if len(groups) > 1:
             details = "; ".join(f"{value or 'none'} on {format_list(names, 4)}" for value, names in groups.items())
-            results.append(CheckResult(subject, weight, f"{subject} differs: {details}", hint))
+            results.append(CheckResult(subject, severity, f"{subject} differs: {details}", hint))
         elif len(nodes) > 1 and (value := next(iter(groups))) is not None:
             results.append(CheckResult(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
     return results + _clocks(nodes)
@@ -65,6 +67,7 @@ def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
     for pair in result.get("bandwidths", ()):
         for node, partner in zip(pair["nodes"], reversed(pair["nodes"]), strict=True):
             rates.setdefault(node, []).append(f"{format_size(pair['bytes_per_s'])}/s with {partner}")
+
     for node in result["passed"]:
         if node in slow:
             hint = "check its network adapter and cable"
@@ -72,20 +75,23 @@ def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
         else:
             text = ", ".join(["computation and all-reduce work", *rates.get(node, ())])
             yield CheckResult(_SUBJECT, Severity.OK, text, node=node)
+
     for node, problem in result["faulty"].items():
         hint = "check its GPUs, network adapters and cables"
         yield CheckResult(_SUBJECT, Severity.PROBLEM, f"failed the node check: {problem}", hint, node)
     for first, second in result["links"]:
         text = f"{first} and {second} cannot all-reduce with each other, but can with other nodes"
         yield CheckResult(_SUBJECT, Severity.PROBLEM, text, "check the switches and routes between them")
-    alone = len(result["passed"]) + len(result["faulty"]) + len(result["unclear"]) == 1
+
+    is_only_node = len(result["passed"]) + len(result["faulty"]) + len(result["unclear"]) == 1
     for node, problem in result["unclear"].items():
-        if alone:
+        if is_only_node:
             yield CheckResult(_SUBJECT, Severity.NOTE, "all-reduce not tested: no other node is idle", node=node)
         else:
             text = f"did not pass the node check, but the cause may be elsewhere: {problem}"
             yield CheckResult(
                 _SUBJECT, Severity.PROBLEM, text, "check the firewall and the agents' NCCL settings", node
             )
+
     for node in result["busy"]:
         yield CheckResult(_SUBJECT, Severity.NOTE, "all-reduce not tested: a job is running here", node=node)

@@ -42,12 +42,14 @@ class Anonymizer:
         paths = {value for value in (*values, *folders) if value.startswith("/")}
         self._redactor = Redactor([*secrets, *(value for value in values if value not in paths)])
         self._spaced_paths = sorted((path for path in paths if " " in path), key=len, reverse=True)
+
         short_names = {name.partition(".")[0] for name in names} - {""}
+        # Without names, the pattern is `(?!)`, which never matches.
         choices = "|".join(map(re.escape, sorted(short_names, key=len, reverse=True))) or "(?!)"
         self._names = re.compile(rf"(?<![a-z0-9])(?:{choices})(?![a-z0-9])(?:\.[\w-]+)*", re.IGNORECASE)
 
     def clean(self, text: str) -> str:
-        """A secret may be cut off at the end of `text`, because long errors are shortened."""
+        """Return the text without its private parts, including a secret that was cut off at the end of a long error."""
         text = Scrubber(()).scrub(self._redactor.cut(text))
         for path in self._spaced_paths:
             text = text.replace(path, "/folder")
@@ -57,19 +59,19 @@ class Anonymizer:
         return self._names.sub("[name]", text)
 
 
-def _hide_path(found: re.Match[str]) -> str:
-    """The name of a source file stays, because it says where an error was raised."""
-    if found[0] in _PUBLIC_PATHS:
-        return found[0]
-    source = _SOURCE_FILE.search(found[0])
+def _hide_path(match: re.Match[str]) -> str:
+    """Return a path's placeholder. The name of a source file stays, because it says where an error was raised."""
+    if match[0] in _PUBLIC_PATHS:
+        return match[0]
+    source = _SOURCE_FILE.search(match[0])
     return f"[path]{source[0] if source else ''}"
 
 
-def _hide_address(found: re.Match[str]) -> str:
+def _hide_address(match: re.Match[str]) -> str:
     try:
-        ipaddress.ip_address(found[0])
+        ipaddress.ip_address(match[0])
     except ValueError:
-        return found[0]  # a time, or the number of a PCI device
+        return match[0]  # a time, or the number of a PCI device
     return "[address]"
 
 
@@ -78,7 +80,7 @@ def format_report(
     facts: Mapping[str, Any],
     gpus: Sequence[str],
     settings: Sequence[str],
-    found: Sequence[CheckResult],
+    results: Sequence[CheckResult],
     anonymizer: Anonymizer,
 ) -> str:
     """Summarize the machine and the results. Of the node's `facts`, only versions are used."""
@@ -87,13 +89,14 @@ def format_report(
     drivers = sorted({gpu["driver"] for gpu in facts["gpus"].get("found", ())})
     models = ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items())
     kernel = re.split(r"[^\d.]", facts["kernel"])[0]  # the suffix of a custom build may name its owner
+
     return "\n".join(
         [
             f"zrun {version}, Python {python.get('version')}, Linux {kernel}",
             ", ".join(f"{name} {number or 'unknown'}" for name, number in libraries.items()),
             f"{models or 'no GPU'}, driver {', '.join(drivers) or 'unknown'}",
-            f"settings: {' '.join(anonymizer.clean(_hide_text(one)) for one in settings) or 'defaults'}",
-            *(f"{one.weight.value:<8}{one.subject}: {anonymizer.clean(one.text)}" for one in found),
+            f"settings: {' '.join(anonymizer.clean(_hide_text(setting)) for setting in settings) or 'defaults'}",
+            *(f"{check.weight.value:<8}{check.subject}: {anonymizer.clean(check.text)}" for check in results),
         ]
     )
 

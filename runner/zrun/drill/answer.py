@@ -30,13 +30,15 @@ class Answer:
 
 def _blame(compared: Comparison, control: Comparison | None) -> Answer:
     """Blame the resume only for an aspect that is equal wherever no fault has interfered."""
-    by_chance = [one for one in compared.differences if one.attempt == 1]
+    # The first attempt has not resumed from a fault, so it can differ only by chance.
+    by_chance = [difference for difference in compared.differences if difference.attempt == 1]
     by_chance += control.differences if control is not None else ()
-    varying = {one.what for one in by_chance}
+    varying = {difference.what for difference in by_chance}
     if varying & {LOSSES, WEIGHTS}:  # each changes the other
         varying |= {LOSSES, WEIGHTS}
-    wrong = next((one for one in compared.differences if one.what not in varying), None)
-    first_by_chance = min(by_chance, key=lambda one: one.step, default=None)
+
+    wrong = next((difference for difference in compared.differences if difference.what not in varying), None)
+    first_by_chance = min(by_chance, key=lambda difference: difference.step, default=None)
     if wrong is not None:
         return Answer(Resume.WRONG, wrong, first_by_chance)
     return Answer(Resume.NONDETERMINISTIC if by_chance else Resume.UNKNOWN, None, first_by_chance)
@@ -51,13 +53,19 @@ def answer(
     restores: Check | None = None,
     files: Check | None = None,
 ) -> Answer:
-    """`control` compares a second undisturbed run with the first. `finished`: the disturbed run got to its end."""
+    """Judge the resume by the restored states first, then by the steps, and then by the saved files.
+
+    `compared` is the comparison of the disturbed run with the baseline, and `control` that of a second undisturbed run.
+    `finished` says that the disturbed run got to its end.
+    """
     if restores is not None and restores.differences:  # chance has no part in that
         return Answer(Resume.WRONG, restores.differences[0], _blame(compared, control).by_chance)
     if compared.differences:
-        found = _blame(compared, control)
-        is_cut_short = not finished and found.wrong is not None and found.wrong.attempt == 0
-        return Answer(Resume.UNKNOWN) if is_cut_short else found
+        blame = _blame(compared, control)
+        # Attempt 0 marks something that the disturbed run never did, which proves nothing if that run ended early.
+        is_cut_short = not finished and blame.wrong is not None and blame.wrong.attempt == 0
+        return Answer(Resume.UNKNOWN) if is_cut_short else blame
+
     restarts = [attempt for attempt in disturbed.began if attempt > 1]
     if not restarts or not finished:
         return Answer(Resume.UNKNOWN)
@@ -65,5 +73,6 @@ def answer(
         return Answer(Resume.WRONG, files.differences[0])
     if not any(map(disturbed.resumed_at, restarts)):
         return Answer(Resume.STARTED_OVER)
+
     has_all_weights = compared.outcome[WEIGHTS] == EQUAL and not any(gap.startswith(WEIGHTS) for gap in compared.gaps)
     return Answer(Resume.EXACT if has_all_weights else Resume.UNKNOWN)

@@ -1,6 +1,6 @@
 """Compares the samples, rates, losses and weights of two runs bit for bit, and finds the first difference.
 
-Anything that could not be compared is reported with the reason, never as equal.
+Those four are the *aspects* of a step. Anything that could not be compared is reported with the reason, never as equal.
 """
 
 from collections import defaultdict
@@ -25,6 +25,7 @@ STEPS: Final = "steps"
 """Reported only if the runs' steps differ."""
 _ASPECTS: Final = (LOSSES, SAMPLES, RATES, WEIGHTS)
 _CAUSES_FIRST: Final = (STEPS, SAMPLES, RATES, LOSSES, WEIGHTS)
+"""The order of differences within one step. Other samples cause another loss, and that causes other weights."""
 _UNSEEN: Final = {
     LOSSES: "zrun saw no loss",
     SAMPLES: "they do not come from a map-style DataLoader",
@@ -40,7 +41,11 @@ _SHOWN: Final = 24
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """`name` identifies the metric or tensor. Values are as traced, or None if a run has none."""
+    """One value of the aspect `what` in which two runs differ.
+
+    `name` identifies the metric or tensor. `attempt` is that of the disturbed run, or 0 if none applies. Values are as
+    traced, or None if a run has none.
+    """
 
     what: str
     name: str
@@ -51,11 +56,11 @@ class Difference:
     disturbed: str | None
 
     def describe(self, first: str = "undisturbed", second: str = "disturbed") -> str:
-        of = f"{self.what} {self.name}".rstrip()
-        at = f"step {self.step}, rank {self.rank}" + (f", attempt {self.attempt}" if self.attempt else "")
+        subject = f"{self.what} {self.name}".rstrip()
+        position = f"step {self.step}, rank {self.rank}" + (f", attempt {self.attempt}" if self.attempt else "")
         if self.what == FILES:
             return f"the tensors in {self.name}"
-        return f"{of} at {at}: {_shorten(self.undisturbed)} {first}, {_shorten(self.disturbed)} {second}"
+        return f"{subject} at {position}: {_shorten(self.undisturbed)} {first}, {_shorten(self.disturbed)} {second}"
 
     def __str__(self) -> str:
         return self.describe()
@@ -104,31 +109,35 @@ class Check:
 
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
     """Compare two runs, with every step that was repeated. With `until`, the weights and later steps are left out."""
-    known = {(one.rank, one.step): one for one in baseline.steps if until is None or one.step <= until}
-    seen = [one for one in disturbed.steps if until is None or one.step <= until]
+    baseline_steps = {(step.rank, step.step): step for step in baseline.steps if until is None or step.step <= until}
+    disturbed_steps = [step for step in disturbed.steps if until is None or step.step <= until]
     tally = _Tally(baseline)
-    tally.add(_missing(known.values(), seen))
-    for one in seen:
-        tally.compare_step(known.get((one.rank, one.step)), one)
+    tally.add(_missing(baseline_steps.values(), disturbed_steps))
+    for step in disturbed_steps:
+        tally.compare_step(baseline_steps.get((step.rank, step.step)), step)
     if until is None and baseline.ends:
         tally.add(_compare_final_states(baseline.ends, disturbed.ends))
         tally.compared[WEIGHTS].add(baseline.last_step)
 
     unseen = _UNSEEN_IN_SESSION if baseline.session else _UNSEEN
-    why_not = {what: unseen[what] for what in _ASPECTS if not tally.compared[what]}
+    why_not = {aspect: unseen[aspect] for aspect in _ASPECTS if not tally.compared[aspect]}
     if until is not None:
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
-    differing = {what for what, _ in tally.firsts}
+    differing = {aspect for aspect, _ in tally.firsts}
 
     outcome = {
-        what: NOT_COMPARED if what in why_not else DIFFERENT if what in differing else EQUAL for what in _ASPECTS
+        aspect: NOT_COMPARED if aspect in why_not else DIFFERENT if aspect in differing else EQUAL
+        for aspect in _ASPECTS
     }
     if STEPS in differing:
         outcome[STEPS] = DIFFERENT
-    differences = sorted((one for one in tally.firsts.values() if one.what not in why_not), key=_order)
-    steps = len({one.step for one in known.values()})
-    again = len(seen) - len({(one.rank, one.step) for one in seen})
-    gaps = tally.gaps([what for what in _ASPECTS if outcome[what] == EQUAL], steps)
+
+    differences = sorted(
+        (difference for difference in tally.firsts.values() if difference.what not in why_not), key=_order
+    )
+    steps = len({step.step for step in baseline_steps.values()})
+    again = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
+    gaps = tally.gaps([aspect for aspect in _ASPECTS if outcome[aspect] == EQUAL], steps)
     return Comparison(outcome, why_not, tuple(differences), tuple(sorted(tally.others)), steps, again, tuple(gaps))
 
 
@@ -144,30 +153,35 @@ class _Tally:
     compared: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     """The steps in which each aspect was compared."""
     firsts: dict[tuple[str, int], Difference] = field(default_factory=dict)
-    """By aspect and attempt."""
+    """The earliest difference, by aspect and attempt."""
     others: set[str] = field(default_factory=set)
     _unmatched: set[str] = field(default_factory=set)
     """The labels of the models that only one run has had in the last step."""
 
     def add(self, differences: Iterable[Difference]) -> None:
-        for one in differences:
-            first = self.firsts.setdefault((one.what, one.attempt), one)
-            if one.step < first.step:
-                self.firsts[one.what, one.attempt] = one
+        for difference in differences:
+            first = self.firsts.setdefault((difference.what, difference.attempt), difference)
+            if difference.step < first.step:
+                self.firsts[difference.what, difference.attempt] = difference
 
     def compare_step(self, before: Step | None, now: Step) -> None:
+        """Compare a step of the disturbed run, `now`, with the same step of the baseline, `before`."""
         if before is None:
             self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, "not done", "done")])
             return
-        found = step_records.compare(before.record, now.record, {})  # numbers are traced as text, so none is tolerated
-        result = Part.LOSSES if Part.LOSSES in found.compared else Part.WEIGHTS
-        if result in found.identical and any(isinstance(change.now, list) for change in found.changes):
+
+        # Numbers are traced as text, so no deviation is tolerated.
+        comparison = step_records.compare(before.record, now.record, {})
+        effect = Part.LOSSES if Part.LOSSES in comparison.compared else Part.WEIGHTS
+        if effect in comparison.identical and any(isinstance(change.now, list) for change in comparison.changes):
             # Only the indices differ: the resume reads a subset, or its skipping was taken for a prefetcher.
-            found.compared.remove(Part.SAMPLES)
-        for part in found.compared:
+            comparison.compared.remove(Part.SAMPLES)
+
+        for part in comparison.compared:
             self.compared[part.value].add(now.step)
-        self.add(self._describe(change, now) for change in found.changes if change.part in found.compared)
+        self.add(self._describe(change, now) for change in comparison.changes if change.part in comparison.compared)
         self.others |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
+
         if now.step == self.baseline.last_step:
             labels = [one.record.parts.get(Part.WEIGHTS, {}).keys() for one in (before, now)]
             self._unmatched |= labels[0] ^ labels[1]
@@ -182,31 +196,32 @@ class _Tally:
         return Difference(change.part.value, name, now.step, now.rank, now.attempt, was, value)
 
     def _name_tensors(self, label: str, old_prints: str, new_prints: str) -> str:
+        """Name the model's tensors that differ. The *prints* have a fingerprint of two characters for each tensor."""
         names = self.baseline.tensors.get(label, [])
         if not len(old_prints) == len(new_prints) == 2 * len(names):
             return f"of {label}"
-        prints = (slice(2 * index, 2 * index + 2) for index in range(len(names)))
-        differing = [name for name, at in zip(names, prints, strict=True) if old_prints[at] != new_prints[at]]
+        spans = (slice(2 * index, 2 * index + 2) for index in range(len(names)))
+        differing = [name for name, span in zip(names, spans, strict=True) if old_prints[span] != new_prints[span]]
         return f"of {label} ({format_list(differing, 3)})" if differing else f"of {label}"
 
     def gaps(self, equal: Sequence[str], steps: int) -> Iterator[str]:
         """Say what was left out of the aspects that are `equal`."""
-        for what in equal:
-            has_final_weights = what == WEIGHTS and self.baseline.last_step in self.compared[what]
-            if len(self.compared[what]) < steps and not has_final_weights:
-                yield f"{what} were compared in {len(self.compared[what])} of {steps} steps"
+        for aspect in equal:
+            has_final_weights = aspect == WEIGHTS and self.baseline.last_step in self.compared[aspect]
+            if len(self.compared[aspect]) < steps and not has_final_weights:
+                yield f"{aspect} were compared in {len(self.compared[aspect])} of {steps} steps"
         if WEIGHTS in equal and self._unmatched:
             yield f"weights that only one run had in the end were left out: {format_list(sorted(self._unmatched), 3)}"
         if WEIGHTS in equal and self.baseline.unread:
             yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unread), 3)}"
 
 
-def _missing(known: Iterable[Step], seen: Iterable[Step]) -> Iterator[Difference]:
+def _missing(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Step]) -> Iterator[Difference]:
     """Yield steps that no rank ran. A step missed only by the failed rank is recovered from another's state."""
-    done = {one.step for one in seen}
-    for one in known:
-        if one.step not in done:
-            yield Difference(STEPS, "", one.step, one.rank, 0, "done", "not done")
+    done = {step.step for step in disturbed_steps}
+    for step in baseline_steps:
+        if step.step not in done:
+            yield Difference(STEPS, "", step.step, step.rank, 0, "done", "not done")
 
 
 def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[FinalState]) -> Iterator[Difference]:
@@ -217,6 +232,7 @@ def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[Fi
         if other is None:
             yield Difference(WEIGHTS, "", end.step, end.rank, 0, "final state", "none")
             continue
+
         for name in sorted({*end.state, *other.state}):
             was = end.state.get(name)
             now = other.state.get(name)

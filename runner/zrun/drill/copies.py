@@ -30,6 +30,7 @@ def is_folder(path: Path) -> bool:
 
 
 def tree(path: Path) -> Iterator[Path]:
+    """Yield the path and everything below it, without following links."""
     yield path
     for child in path.iterdir() if is_folder(path) else ():
         yield from tree(child)
@@ -58,8 +59,8 @@ def copy_unless_huge(source: Path, target: Path) -> None:
 
 
 def copy_attributes(source: Path, target: Path) -> None:
-    found = source.lstat()
-    for owner, group in ((-1, found.st_gid), (found.st_uid, -1)):  # a user may be permitted to set only the group
+    original = source.lstat()
+    for owner, group in ((-1, original.st_gid), (original.st_uid, -1)):  # a user may be permitted to set only the group
         with suppress(OSError):
             os.chown(target, owner, group, follow_symlinks=False)
     shutil.copystat(source, target, follow_symlinks=False)
@@ -73,11 +74,11 @@ def sync(path: Path) -> None:
     fsync_folder(path.parent)
 
 
-def has_same_content(one: Path, other: Path) -> bool:
+def has_same_content(path: Path, other: Path) -> bool:
     """Compare the bytes, because a write through a memory map need not change a file's time."""
-    if not (one.is_file() and other.is_file()) or one.stat().st_size != other.stat().st_size:
+    if not (path.is_file() and other.is_file()) or path.stat().st_size != other.stat().st_size:
         return False
-    with one.open("rb") as first, other.open("rb") as second:
+    with path.open("rb") as first, other.open("rb") as second:
         while block := first.read(_BLOCK):
             if block != second.read(_BLOCK):
                 return False
@@ -97,10 +98,11 @@ def write_back(source: Path, target: Path) -> None:
             file.truncate()
             file.flush()
             os.fsync(file.fileno())
-    now = target.stat()
-    if now.st_mtime_ns != original.st_mtime_ns:
+
+    current = target.stat()
+    if current.st_mtime_ns != original.st_mtime_ns:
         with suppress(PermissionError):  # only the owner may set it
-            os.utime(target, ns=(now.st_atime_ns, original.st_mtime_ns))
+            os.utime(target, ns=(current.st_atime_ns, original.st_mtime_ns))
 
 
 def replace_by_empty(path: Path) -> None:
@@ -114,10 +116,10 @@ def replace_by_empty(path: Path) -> None:
 def move_back(source: Path, target: Path) -> None:
     """Rename, or copy from another file system. Either way, `target` appears at once."""
     if not rename(source, target):
-        beside = target.with_name(TEMPORARY)
-        delete(beside)
-        copy(source, beside)
-        beside.replace(target)
+        temporary = target.with_name(TEMPORARY)
+        delete(temporary)
+        copy(source, temporary)
+        temporary.replace(target)
 
 
 def rename(source: Path, target: Path) -> bool:

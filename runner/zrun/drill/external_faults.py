@@ -25,15 +25,19 @@ SUPERVISOR_FACTS: Final = "supervisor.json"
 
 
 class ExternalInjector:
-    """Injects the disturbed run's external faults. `launch` is the current `zrun launch` process."""
+    """Injects the disturbed run's external faults. `launch` is the current `zrun launch` process.
+
+    The run calls `look` whenever it has read the traces. Each kind of fault has a function that tries to inject it, and
+    returns details for the record, or None if it must be tried again later.
+    """
 
     def __init__(self, drill: Drill, runs: Path, faults: Sequence[ScheduledFault], checkpoints: str) -> None:
         self._drill = drill
         self._runs = runs
         self._checkpoints = checkpoints
-        self._waiting = [one for one in faults if one.kind.outside]
-        self._ending = [one for one in self._waiting if one.kind.name != "coordinator-kill"]
-        """Those that end an attempt."""
+        self._waiting = [fault for fault in faults if fault.kind.outside]
+        self._ending = [fault for fault in self._waiting if fault.kind.name != "coordinator-kill"]
+        """The faults that end an attempt."""
         self._by_kind: Mapping[str, Callable[[ScheduledFault, RunTrace], dict[str, Any] | None]] = {
             "corrupt-checkpoint": self._corrupt,
             "node-loss": lambda _, traced: self._kill_program("agent", traced),
@@ -47,19 +51,19 @@ class ExternalInjector:
     def look(self, traced: RunTrace) -> None:
         """Inject at most one fault that is due."""
         done = traced.done_by_any(traced.attempt)
-        for one in self._waiting:
-            if done < one.step:
+        for fault in self._waiting:
+            if done < fault.step:
                 continue
-            where = self._by_kind[one.kind.name](one, traced)
-            if where is not None:
-                self._waiting.remove(one)
-                self._drill.comes(one.number, attempt=traced.attempt, step=done, rank=one.rank, **where)
+            details = self._by_kind[fault.kind.name](fault, traced)
+            if details is not None:
+                self._waiting.remove(fault)
+                self._drill.comes(fault.number, attempt=traced.attempt, step=done, rank=fault.rank, **details)
                 return
 
     def is_over(self, traced: RunTrace) -> bool:
         """Whether the job has got past the faults that were injected from outside."""
-        came = (read_json(self._drill.came / f"{one.number}.json") for one in self._ending)
-        return all(traced.attempt > int(one.get("attempt", 0)) for one in came)
+        injections = (read_json(self._drill.came / f"{fault.number}.json") for fault in self._ending)
+        return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
         run = find_run(self._runs, traced.job)
@@ -74,13 +78,13 @@ class ExternalInjector:
         self.launch.send_signal(signal.SIGTERM)
         return {}
 
-    def _corrupt(self, one: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
+    def _corrupt(self, fault: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
         """Corrupt the newest checkpoint once it reaches the fault's step, and kill a rank to force a resume."""
         run = find_run(self._runs, traced.job)
         place = run.root / self._checkpoints if run is not None else Path()
         good = [f for f in scan(place) if f.state == "complete"] if run is not None else []
-        pid = traced.pids.get((traced.attempt, one.rank or 0), 0)
-        if not good or good[0].step < one.step or not pid:
+        pid = traced.pids.get((traced.attempt, fault.rank or 0), 0)
+        if not good or good[0].step < fault.step or not pid:
             return None
         file = _flip_a_byte(place / good[0].path.name)
         if _kill_if_owned(pid, self._drill.to_json()):
@@ -91,8 +95,8 @@ class ExternalInjector:
 
 def find_run(runs: Path, job: str = "") -> RunFolder | None:
     """Return the run of `job` in a drill's `--run-dir`, or without `job` any run, if it exists yet."""
-    found = [path.parent for path in runs.glob(f"{job or '*'}/spec.json")]
-    return RunFolder(found[0]) if found else None
+    folders = [path.parent for path in runs.glob(f"{job or '*'}/spec.json")]
+    return RunFolder(folders[0]) if folders else None
 
 
 def _flip_a_byte(checkpoint: Path) -> Path:

@@ -82,25 +82,27 @@ def parse(text: str) -> Fault:
             f"--fault {text}: a network partition needs several machines, but a drill runs on one",
             "use node-loss, which kills the local agent and is detected in the same way",
         )
+
     kind = KINDS.get(name)
     if kind is None:
-        near = difflib.get_close_matches(name, KINDS, n=1)
+        similar_names = difflib.get_close_matches(name, KINDS, n=1)
         raise UsageError(
             f"--fault {text}: unknown fault {name!r}",
-            f"did you mean {near[0]}?" if near else f"choose from {', '.join(KINDS)}",
+            f"did you mean {similar_names[0]}?" if similar_names else f"choose from {', '.join(KINDS)}",
         )
     hint = f"for example {kind.name}:{'rank=1,' if kind.of_a_rank else ''}step=20"
-    given: dict[str, int] = {}
+    options: dict[str, int] = {}
     for part in rest.split(",") if colon else ():
         option = _OPTION.fullmatch(part.strip())
-        if option is None or option[1] in given:
+        if option is None or option[1] in options:
             raise UsageError(f"--fault {text}: invalid option {part.strip()!r}", hint)
-        given[option[1]] = int(option[2])
-    if "rank" in given and not kind.of_a_rank:
+        options[option[1]] = int(option[2])
+
+    if "rank" in options and not kind.of_a_rank:
         raise UsageError(f"--fault {text}: {name} does not take a rank", hint)
-    if given.get("step") == 0:
+    if options.get("step") == 0:
         raise UsageError(f"--fault {text}: steps count from 1", hint)
-    return Fault(kind, given.get("rank"), given.get("step"))
+    return Fault(kind, options.get("rank"), options.get("step"))
 
 
 def parse_all(texts: Sequence[str]) -> list[Fault]:
@@ -114,10 +116,10 @@ def parse_all(texts: Sequence[str]) -> list[Fault]:
 
 def check_ranks(faults: Sequence[Fault], ranks: int) -> None:
     """Raises UsageError for a rank that the job does not have."""
-    for one in faults:
-        if one.rank is not None and one.rank >= ranks:
+    for fault in faults:
+        if fault.rank is not None and fault.rank >= ranks:
             raise UsageError(
-                f"--fault {one.kind.name}: there is no rank {one.rank}", f"the job has ranks 0 to {ranks - 1}"
+                f"--fault {fault.kind.name}: there is no rank {fault.rank}", f"the job has ranks 0 to {ranks - 1}"
             )
 
 
@@ -128,24 +130,26 @@ def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int, after: int 
     Raises UsageError if a rank or step is out of range.
     """
     check_ranks(faults, ranks)
-    found: list[ScheduledFault] = []
-    for index, one in enumerate(faults):
-        step = one.step or after + max(1, (steps - after) * (index + 1) // (len(faults) + 1))
+    schedule: list[ScheduledFault] = []
+    for index, fault in enumerate(faults):
+        step = fault.step or after + max(1, (steps - after) * (index + 1) // (len(faults) + 1))
         if step > steps:
             raise UsageError(
-                f"--fault {one.kind.name}: there is no step {step}", f"the undisturbed run had {steps} steps"
+                f"--fault {fault.kind.name}: there is no step {step}", f"the undisturbed run had {steps} steps"
             )
-        rank = None if not one.kind.of_a_rank else ranks - 1 if one.rank is None else one.rank
-        found.append(ScheduledFault(index, one.kind, rank, step))
-    return [replace(one, number=number) for number, one in enumerate(sorted(found, key=lambda one: one.step))]
+        rank = None if not fault.kind.of_a_rank else ranks - 1 if fault.rank is None else fault.rank
+        schedule.append(ScheduledFault(index, fault.kind, rank, step))
+    return [
+        replace(fault, number=number) for number, fault in enumerate(sorted(schedule, key=lambda fault: fault.step))
+    ]
 
 
 def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ...]:
     """Return the faults that ranks inject themselves."""
     return tuple(
-        InjectedFault(one.number, one.kind.name, one.rank, one.step)
-        for one in faults
-        if not one.kind.outside and one.rank is not None
+        InjectedFault(fault.number, fault.kind.name, fault.rank, fault.step)
+        for fault in faults
+        if not fault.kind.outside and fault.rank is not None
     )
 
 
@@ -154,13 +158,14 @@ def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None,
 
     Give the run's first step as `start` if snapshots are automatic. A short run would then have none to resume from.
     """
-    names = [one.kind.name for one in faults]
-    needed = []
+    names = [fault.kind.name for fault in faults]
+    settings = []
     if "corrupt-checkpoint" in names:
-        needed.append("checkpoint.memory_every=off")
+        # With a snapshot, the resume would never read the damaged checkpoint.
+        settings.append("checkpoint.memory_every=off")
     elif faults and start is not None:
-        steps_before_fault = min(one.step for one in faults) - start
-        needed.append(f"checkpoint.memory_every={max(1, steps_before_fault * 2 // 3)} steps")
+        steps_before_fault = min(fault.step for fault in faults) - start
+        settings.append(f"checkpoint.memory_every={max(1, steps_before_fault * 2 // 3)} steps")
     if patience_s is None and {"hang", "spin"} & {*names}:
-        needed.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
-    return needed
+        settings.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
+    return settings

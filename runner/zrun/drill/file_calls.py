@@ -72,10 +72,12 @@ _ARGUMENTS: Final = {
     "renameat2": (_Argument(Change.MOVE, 1, 0), _Argument(Change.REPLACE, 3, 2)),
 }
 _OPEN_FLAGS_AT: Final = {"open": 1, "openat": 2}
-"""With these calls the kernel passes on only those that write."""
+"""The position of the flags among a call's arguments. The filter reads them, and reports only opens that write."""
 
 
 class _Machine(NamedTuple):
+    """An architecture's id in a filter, the number of its `seccomp` call, and the numbers of the watched calls."""
+
     audit_arch: int
     seccomp: int
     calls: dict[int, str]
@@ -168,6 +170,7 @@ class FileCalls:
         machine = _MACHINES.get(os.uname().machine)
         if machine is None:
             raise OSError(errno.ENOSYS, f"the system calls of {os.uname().machine} are unknown")
+
         self._calls = machine.calls
         self._listener = listener
         self._filtered = ThreadPoolExecutor(1, "zrun-filtered")
@@ -190,17 +193,17 @@ class FileCalls:
         os.close(self._handle)
 
     def _receive(self) -> None:
-        waiting = select.poll()
-        waiting.register(self._handle, select.POLLIN)
+        poller = select.poll()
+        poller.register(self._handle, select.POLLIN)
         while not self._closed:
-            if any(events & select.POLLIN for _, events in waiting.poll(100)):
+            if any(events & select.POLLIN for _, events in poller.poll(100)):
                 request = bytearray(_REQUEST.size)
                 with suppress(FileNotFoundError, InterruptedError):  # the caller was killed or interrupted
                     fcntl.ioctl(self._handle, _RECEIVE, request)
                     self._answering.submit(self._answer, request)
 
     def _answer(self, request: bytearray) -> None:
-        number, thread, _, call, _, _, *arguments = _REQUEST.unpack(request)
+        request_id, thread, _, call, _, _, *arguments = _REQUEST.unpack(request)
         refusal = errno.EIO  # whatever goes wrong, the call must neither wait forever nor happen unseen
         try:
             for change, path in _changes(self._calls[call], thread, arguments):
@@ -209,24 +212,27 @@ class FileCalls:
         except OSError as error:
             refusal = error.errno or errno.EIO
         finally:
-            self._respond(number, refusal)
+            self._respond(request_id, refusal)
 
-    def _respond(self, number: int, refusal: int) -> None:
+    def _respond(self, request_id: int, refusal: int) -> None:
+        """Let the call proceed, or fail it with the errno `refusal`."""
         try:
-            fcntl.ioctl(self._handle, _SEND, _RESPONSE.pack(number, 0, -refusal, 0 if refusal else _CONTINUE))
+            fcntl.ioctl(self._handle, _SEND, _RESPONSE.pack(request_id, 0, -refusal, 0 if refusal else _CONTINUE))
         except FileNotFoundError:
             pass  # the caller was killed or interrupted
         except OSError:
             if not refusal:  # before Linux 5.5, a call can only be refused
-                self._respond(number, errno.ENOSYS)
+                self._respond(request_id, errno.ENOSYS)
 
 
 def _install_filter(machine: _Machine) -> int:
     """Filter the calling thread, and return the descriptor that receives its calls. Raises OSError."""
     instructions = _filter(machine)
-    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *one) for one in instructions))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *instruction) for instruction in instructions))
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+
     libc = ctypes.CDLL(None, use_errno=True)
+    # An unprivileged thread may install a filter only after it has given up gaining privileges.
     libc.prctl(*map(ctypes.c_ulong, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)))
     for flags in (_NEW_LISTENER | _WAIT_KILLABLE_RECV, _NEW_LISTENER):  # the first needs Linux 5.19
         handle = libc.syscall(*map(ctypes.c_long, (machine.seccomp, _SET_MODE_FILTER, flags)), program)
@@ -254,14 +260,16 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
     flags = _open_flags(call, thread, arguments)
     if flags is not None and not flags & _WRITING:
         return
+
     exchanges = call == "renameat2" and arguments[4] & _RENAME_EXCHANGE
-    for change, at, folder_at in _ARGUMENTS[call]:
-        name = os.fsdecode(_read(thread, arguments[at], _PATH_MAX).partition(b"\0")[0])
+    for change, path_at, folder_at in _ARGUMENTS[call]:
+        name = os.fsdecode(_read(thread, arguments[path_at], _PATH_MAX).partition(b"\0")[0])
         folder = _AT_FDCWD if folder_at is None else ctypes.c_int(arguments[folder_at]).value
         start = f"/proc/{thread}/cwd" if folder == _AT_FDCWD else f"/proc/{thread}/fd/{folder}"
         path = _resolve(Path(start, name), thread, follow=change in (Change.WRITE, Change.EMPTY))
         if path is None:
             continue
+
         if exchanges:
             yield Change.MOVE, path
             yield Change.REPLACE, path
@@ -270,6 +278,7 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
 
 
 def _open_flags(call: str, thread: int, arguments: list[int]) -> int | None:
+    """Return the flags of a call that opens a file, or None if the call has none."""
     if call == "openat2":
         return int.from_bytes(_read(thread, arguments[2], 8), "little")
     return arguments[_OPEN_FLAGS_AT[call]] if call in _OPEN_FLAGS_AT else None

@@ -1,4 +1,7 @@
-"""The record from which a drill's changes to files are undone, even by another process after a kill."""
+"""The record from which a drill's changes to files are undone, even by another process after a kill.
+
+originals.py writes it, and undo.py reads it. It has nothing to do with the coordinator's journal.
+"""
 
 import json
 import os
@@ -52,7 +55,10 @@ class Journal:
         self.contents: dict[Path, Kept] = {}
         """The copies of the files that the run could write in place, by the name that they had before it."""
         self.folder_times: dict[Path, int] = {}
-        """Rotations sort checkpoints by these."""
+        """The folders' original modification times.
+
+        They are restored because scripts sort their checkpoints by them.
+        """
         self.stores: list[Path] = []
         """The hidden folders that hold originals on other file systems."""
         self.changed_since: set[Path] = set()
@@ -62,7 +68,7 @@ class Journal:
             self._apply(entry)
 
     def add(self, **entry: Any) -> None:
-        """Raises OSError."""
+        """Append an entry to the file, and apply it to the attributes. Raises OSError."""
         line = json.dumps(entry, default=str)
         private_files.append_lines(self.path, f"{line}\n".encode())
         self._apply(entry)
@@ -83,7 +89,7 @@ class Journal:
 
     def covers(self, path: Path) -> bool:
         """Whether the path, or a folder around it, will be put back as a whole."""
-        return any(self.was.get(one) in (Was.KEPT, Was.NEW) for one in (path, *path.parents))
+        return any(self.was.get(name) in (Was.KEPT, Was.NEW) for name in (path, *path.parents))
 
     def last_alive(self) -> float:
         """Return the time after which a change cannot be that of the drill. Raises OSError."""
@@ -91,6 +97,7 @@ class Journal:
 
     @contextmanager
     def showing_life(self) -> Iterator[None]:
+        """Keep touching the file during the block, for `last_alive`."""
         over = threading.Event()
 
         def show_life() -> None:

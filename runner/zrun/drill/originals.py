@@ -57,6 +57,7 @@ class Originals:
         """Why the first change was refused, if one was. Its `filename` is the user's file."""
         self._exempt = [self._folder, *(path.resolve() for path in exempt)]
         self._lock = threading.Lock()
+
         self._names: dict[_Inode, Path] = {}
         """The name that each of the user's files had before the run, which may write it under another one."""
         self._unnamed: set[_Inode] = set()
@@ -67,12 +68,13 @@ class Originals:
 
     def before(self, change: Change, path: Path) -> None:
         """Prepare for a change. Raises OSError if it could not be undone, and so must not happen."""
-        needed = (self.journal.path, self.journal.originals, *self.journal.stores)
-        moves_needed = change is Change.MOVE and any(one.is_relative_to(path) for one in needed)
-        if moves_needed or any(map(path.is_relative_to, needed)):
+        own_paths = (self.journal.path, self.journal.originals, *self.journal.stores)
+        moves_own_path = change is Change.MOVE and any(own_path.is_relative_to(path) for own_path in own_paths)
+        if moves_own_path or any(map(path.is_relative_to, own_paths)):
             raise PermissionError(errno.EPERM, "the drill needs it", path)
         if self._is_exempt(change, path):
             return
+
         try:
             if not self.journal.covers(path):
                 with self._lock:
@@ -96,23 +98,26 @@ class Originals:
     # Names
 
     def _note(self, change: Change, path: Path) -> None:
+        """Record what the name `path` was before the run, and keep its file if the change would take that name."""
         if self.journal.covers(path):
+            # Another thread has recorded it while this one waited for the lock.
             return
-        found = copies.status(path)
-        if found is None:
+
+        status = copies.status(path)
+        if status is None:
             if change is Change.MAKE_FOLDER:
                 self._record(path, Was.NEW_FOLDER)
             elif change in (*_WRITES, Change.CREATE, Change.REPLACE):
                 self._record(path, Was.NEW)
         elif path in self.journal.was:  # a new folder
-            if change is Change.REPLACE and _loses_name(change, path, found):
+            if change is Change.REPLACE and _loses_name(change, path, status):
                 self._record(path, Was.NEW)
         elif change in (*_WRITES, Change.LINK):
-            self._names.setdefault(_inode(found), path)
-        elif _loses_name(change, path, found):
+            self._names.setdefault(_inode(status), path)
+        elif _loses_name(change, path, status):
             place = below(self._store_for(path), path)
             self._keep(path, place)
-            self._record(path, Was.KEPT, place=place, inode=found.st_ino)
+            self._record(path, Was.KEPT, place=place, inode=status.st_ino)
 
     def _record(self, path: Path, was: Was, **more: Any) -> None:
         if (folder := copies.status(path.parent)) is not None:  # otherwise the call fails
@@ -120,30 +125,35 @@ class Originals:
 
     def _keep(self, path: Path, place: Path) -> None:
         """Keep a file or a whole folder, apart from the names in it that have their own entry."""
-        found = path.lstat()
-        if not _has_content(found):
+        status = path.lstat()
+        if not _has_content(status):
             return
-        if stat.S_ISDIR(found.st_mode):
+
+        if stat.S_ISDIR(status.st_mode):
             private_files.make_folder(place)
             for child in path.iterdir():
                 if child not in self.journal.was:
                     self._keep(child, place / child.name)
             copies.copy_attributes(path, place)
         elif _link(path, place):
-            self._names.setdefault(_inode(found), path)
+            self._names.setdefault(_inode(status), path)
         else:
             self._copy(path, place)
-            self._names.pop(_inode(found), None)  # a new file may get its number
-            if found.st_nlink > 1:
-                self._unnamed.add(_inode(found))
+            self._names.pop(_inode(status), None)  # a new file may get its number
+            if status.st_nlink > 1:
+                self._unnamed.add(_inode(status))
 
     def _store_for(self, path: Path) -> Path:
         """Return the folder for the originals of a file system. It is as far from the script's folders as can be."""
         mount = _mount_point(path.parent)
         if mount not in self._stores:
-            above = [one for one in reversed(path.parents) if one.is_relative_to(mount) and os.access(one, os.W_OK)]
+            writable_parents = [
+                parent
+                for parent in reversed(path.parents)
+                if parent.is_relative_to(mount) and os.access(parent, os.W_OK)
+            ]
             self._stores[mount] = self.journal.originals
-            for folder in above:
+            for folder in writable_parents:
                 store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
                 self.journal.add(store=store)
                 self.journal.folder_times.setdefault(folder, folder.stat().st_mtime_ns)
@@ -157,35 +167,39 @@ class Originals:
 
     def _find_unprotected(self, path: Path) -> os.stat_result | None:
         """Return the status of the file, if it is the user's, can be written, and has no copy yet."""
-        found = copies.status(path)
-        if found is None or _inode(found) in self._copied:
+        status = copies.status(path)
+        if status is None or _inode(status) in self._copied:
             return None
-        is_users = _inode(found) in self._names or _inode(found) in self._unnamed
-        return found if is_users and stat.S_ISREG(found.st_mode) and os.access(path, os.W_OK) else None
+        is_users = _inode(status) in self._names or _inode(status) in self._unnamed
+        return status if is_users and stat.S_ISREG(status.st_mode) and os.access(path, os.W_OK) else None
 
     def _protect_content(self, change: Change, path: Path) -> None:
-        if (found := self._find_unprotected(path)) is None:
+        """Make sure that a write to `path` cannot destroy the content that the file had before the run."""
+        if (status := self._find_unprotected(path)) is None:
             return
-        if change is Change.EMPTY and found.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, found):
+        if change is Change.EMPTY and status.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, status):
             return
-        if (name := self._names.get(_inode(found))) is None:  # undo.py would not find it, so the run gets a copy
+
+        if (name := self._names.get(_inode(status))) is None:  # undo.py would not find it, so the run gets a copy
             self._record(beside := path.with_name(copies.TEMPORARY), Was.NEW)
             self._copy(path, beside)
             beside.replace(path)
             return
+
         content = below(self.journal.originals / "in-place", name)
         self._copy(path, content)
-        self.journal.add(path=name, content=content, inode=found.st_ino)
+        self.journal.add(path=name, content=content, inode=status.st_ino)
         copies.sync(self.journal.path)
-        self._copied.add(_inode(found))
+        self._copied.add(_inode(status))
 
-    def _swap_for_empty(self, path: Path, found: os.stat_result) -> bool:
-        """Return whether the run now has a file of its own under that name."""
+    def _swap_for_empty(self, path: Path, status: os.stat_result) -> bool:
+        """Keep the file as a link, and give its name to an empty one. Return whether that has worked."""
         if not self.journal.covers(path):
             place = below(self._store_for(path), path)
             if not os.access(path.parent, os.W_OK) or not _link(path, place):
                 return False
-            self._record(path, Was.KEPT, place=place, inode=found.st_ino)
+            self._record(path, Was.KEPT, place=place, inode=status.st_ino)
+
         self._record(path.with_name(copies.TEMPORARY), Was.NEW)
         try:
             copies.replace_by_empty(path)
@@ -197,32 +211,33 @@ class Originals:
         size = path.lstat().st_size
         if self._copied_bytes + size > copies.MOST_BYTES:
             earlier = f", after {format_size(self._copied_bytes)} of other files" if size <= copies.MOST_BYTES else ""
-            most = format_size(copies.MOST_BYTES)
-            raise OSError(errno.EFBIG, f"too large to copy: {format_size(size)}{earlier}; the limit is {most} in all")
+            limit = format_size(copies.MOST_BYTES)
+            raise OSError(errno.EFBIG, f"too large to copy: {format_size(size)}{earlier}; the limit is {limit} in all")
+
         private_files.make_folder(place.parent)
         copies.copy(path, place)
         self._copied_bytes += size
 
 
-def _loses_name(change: Change, path: Path, found: os.stat_result) -> bool:
+def _loses_name(change: Change, path: Path, status: os.stat_result) -> bool:
     """Whether a call that can succeed would delete what is at `path`, or take its name."""
     if change not in (Change.REMOVE, Change.REPLACE, Change.MOVE) or not os.access(path.parent, os.W_OK):
         return False
-    is_full_folder = stat.S_ISDIR(found.st_mode) and any(path.iterdir())
-    return _has_content(found) and (change is Change.MOVE or not is_full_folder)
+    is_full_folder = stat.S_ISDIR(status.st_mode) and any(path.iterdir())
+    return _has_content(status) and (change is Change.MOVE or not is_full_folder)
 
 
-def _has_content(found: os.stat_result) -> bool:
-    """Sockets, pipes and devices have none."""
-    return stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
+def _has_content(status: os.stat_result) -> bool:
+    """Return whether this is a file, a folder or a link, rather than a socket, a pipe or a device."""
+    return stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 
 
-def _inode(found: os.stat_result) -> _Inode:
-    return found.st_dev, found.st_ino
+def _inode(status: os.stat_result) -> _Inode:
+    return status.st_dev, status.st_ino
 
 
 def _mount_point(folder: Path) -> Path:
-    return next(one for one in (folder, *folder.parents) if one.is_mount())
+    return next(ancestor for ancestor in (folder, *folder.parents) if ancestor.is_mount())
 
 
 def _link(path: Path, place: Path) -> bool:

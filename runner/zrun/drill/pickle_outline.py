@@ -1,4 +1,8 @@
-"""Reads the structure of a pickle from its opcodes. Nothing that the pickle names is imported or called."""
+"""Reads the structure of a pickle from its opcodes. Nothing that the pickle names is imported or called.
+
+tensor_digests.py must find the tensors in a file of `torch.save`. Loading it would need torch and the user's classes,
+and could run any code. So this reader builds only containers and literals, with placeholders for all else.
+"""
 
 import pickletools
 from dataclasses import dataclass, field
@@ -47,8 +51,10 @@ class _Reader:
         self._memo: dict[int, Any] = {}
 
     def apply(self, name: str, argument: Any, *, is_literal: bool) -> None:
+        """Execute the opcode `name`. A literal is one that only pushes its argument, such as a number or a string."""
         if name in _IGNORED:
             return
+
         match name:
             case "MARK":
                 self._outer.append(self.stack)
@@ -75,6 +81,7 @@ class _Reader:
                 self.stack.append(value)
 
     def _create(self, name: str, argument: Any, *, is_literal: bool) -> Any:
+        """Return the value that an opcode pushes, taking its operands off the stack."""
         if name in _CONSTANTS:
             value: Any = _CONSTANTS[name]
         elif name in _EMPTY:
@@ -96,6 +103,7 @@ class _Reader:
             value = argument
         else:
             raise ValueError(f"the opcode {name} is not supported")
+
         return value
 
     def _take(self, count: int) -> list[Any]:

@@ -38,54 +38,63 @@ class Procedure:
         self._folder = runs.make_folder(request)
         self._step_due_at: float | None = None
 
-    def run(self, asked: Sequence[faults.Fault]) -> Report:
-        """Raises UsageError if the baseline run is unusable, or lacks the rank or step of a fault."""
+    def run(self, requested_faults: Sequence[faults.Fault]) -> Report:
+        """Make the runs, compare them, and return the report.
+
+        Raises UsageError if the baseline run is unusable, or lacks the rank or step of a fault.
+        """
         with protection.only_drill(self._folder.parent, self._say):
             self._say(f"zrun: running the job without and then with faults, in {self._folder}")
             if self._request.protects_files:
                 self._say("zrun: the files that a run changes are kept there, and put back when it ends")
+
             self._step_due_at = time.monotonic() + _STEP_EXPECTED_S
             baseline = self._run(runs.UNDISTURBED)
             require_clean_baseline(baseline)
-            placed = self._schedule(asked, baseline)
-            more = self._overrides(placed, baseline)
-            disturbed = self._run(runs.DISTURBED, baseline, placed, more)
+            schedule = self._schedule(requested_faults, baseline)
+            overrides = self._overrides(schedule, baseline)
+            disturbed = self._run(runs.DISTURBED, baseline, schedule, overrides)
 
-            found = outcome.outcomes(placed, disturbed)
-            left_out_from = outcome.left_out_from(found)
+            outcomes = outcome.outcomes(schedule, disturbed)
+            left_out_from = outcome.left_out_from(outcomes)
             compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
             restores = compare_restores(baseline.traced, disturbed.traced)
+
             has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
             saved = [self._files_of(run) for run in (baseline, disturbed) if has_same_steps]
             files = compare_files(*saved) if saved else Check(why_not="the runs differ in their steps")
+
             judge = partial(answer.answer, disturbed.traced, compared, finished=disturbed.finished, restores=restores)
-            result = judge(None, files=files)
+            verdict = judge(None, files=files)
             control = None
-            if (result.wrong is not None and not restores.differences) or files.differences:
+            # A wrongly restored state is proof by itself. Any other difference could be chance.
+            if (verdict.wrong is not None and not restores.differences) or files.differences:
                 self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
                 control = self._run(runs.CONTROL, baseline)
                 require_clean_baseline(control)
                 if saved:
                     files = compare_files(saved[0], saved[1], self._files_of(control))
-                result = judge(compare(baseline.traced, control.traced), files=files)
-        problems = outcome.problems(baseline, disturbed, found, compared)
+                verdict = judge(compare(baseline.traced, control.traced), files=files)
+
+        problems = outcome.problems(baseline, disturbed, outcomes, compared)
         problems += [
-            f"not restored at step {one.step} on rank {one.rank}: the {one.name}"
-            for one in restores.differences[:_SHOWN]
+            f"not restored at step {difference.step} on rank {difference.rank}: the {difference.name}"
+            for difference in restores.differences[:_SHOWN]
         ]
-        problems += [f"the saved files differ: {one}" for one in files.differences[:_SHOWN]]
-        if result.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
+        problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN]]
+        if verdict.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
             problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
+
         return Report(
             self._folder,
             baseline,
             disturbed,
-            found,
+            outcomes,
             compared,
             problems,
-            more,
+            overrides,
             left_out_from,
-            result,
+            verdict,
             control,
             restores,
             files,
@@ -98,39 +107,46 @@ class Procedure:
         self,
         name: str,
         baseline: RunResult | None = None,
-        placed: Sequence[faults.ScheduledFault] = (),
+        schedule: Sequence[faults.ScheduledFault] = (),
         overrides: Sequence[str] = (),
     ) -> RunResult:
-        run = runs.Run(self._request, self._folder, name, self._follow, placed, overrides, baseline)
+        run = runs.Run(self._request, self._folder, name, self._follow, schedule, overrides, baseline)
         if not self._request.protects_files:
             return run.run()
         with protection.protected(self._folder, name, self._request.caches) as start:
             return run.run(start)
 
     def _follow(self, name: str, step: int) -> None:
-        """Show the progress. A training whose steps cannot be seen would run to its end, in spite of --steps."""
+        """Show the progress, and warn once if no step appears.
+
+        A training whose steps cannot be seen would run to its end, in spite of --steps.
+        """
         self._on_progress(name, step)
         if self._step_due_at is not None and (step or time.monotonic() > self._step_due_at):
             self._step_due_at = None
             if not step:
                 self._say(f"zrun: no step so far. If {name}.log shows some, press Ctrl-C: {_VISIBLE_STEPS}")
 
-    def _schedule(self, asked: Sequence[faults.Fault], baseline: RunResult) -> list[faults.ScheduledFault]:
-        """If only the script saves, the faults follow its first save, or there would be nothing to resume from."""
+    def _schedule(self, requested_faults: Sequence[faults.Fault], baseline: RunResult) -> list[faults.ScheduledFault]:
+        """Give each fault its rank and step.
+
+        If only the script saves, the faults follow its first save, or there would be nothing to resume from.
+        """
         traced = baseline.traced
         after = traced.start - 1
         if not (traced.session or traced.framework):
             after = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after)
-        placed = faults.schedule_faults(asked, traced.world_size, traced.last_step, after)
-        for one in placed:
-            self._say(f"zrun: fault: {one}")
-        return placed
 
-    def _overrides(self, placed: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
+        schedule = faults.schedule_faults(requested_faults, traced.world_size, traced.last_step, after)
+        for fault in schedule:
+            self._say(f"zrun: fault: {fault}")
+        return schedule
+
+    def _overrides(self, schedule: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
         traced = baseline.traced
         spec = self._request.spec
         snapshots_are_rare = (traced.session or traced.framework) and spec.checkpoint.memory_every == "auto"
-        return faults.overrides(placed, spec.watchdog.patience_s, traced.start if snapshots_are_rare else None)
+        return faults.overrides(schedule, spec.watchdog.patience_s, traced.start if snapshots_are_rare else None)
 
 
 def _saved_steps(result: RunResult) -> list[int]:
@@ -144,6 +160,7 @@ def require_clean_baseline(baseline: RunResult) -> None:
     """Require a clean baseline run, without which the comparison would be meaningless."""
     reason = str(baseline.verdict.get("reason") or f"zrun ended with code {baseline.code}")
     see_log = f"see {baseline.log}"
+
     if baseline.too_long:
         raise UndrilledError(
             f"the run without faults did not finish within {baseline.seconds:.0f}s", "use --steps, or increase --within"
@@ -155,5 +172,5 @@ def require_clean_baseline(baseline: RunResult) -> None:
         )
     if not baseline.finished:
         raise UndrilledError(f"the run without faults is {baseline.state}: {reason}", see_log)
-    if real := [one for one in baseline.verdict.get("incidents") or [] if not one["suspicion"]]:
-        raise UndrilledError(f"the run without faults had an incident: {real[0]['headline']}", see_log)
+    if incidents := [incident for incident in baseline.verdict.get("incidents") or [] if not incident["suspicion"]]:
+        raise UndrilledError(f"the run without faults had an incident: {incidents[0]['headline']}", see_log)

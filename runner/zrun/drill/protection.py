@@ -54,16 +54,20 @@ def find_obstacle() -> str | None:
 def in_keeper(work: Callable[[], int]) -> int:
     """Call `work` in the keeper, and return the exit code that it gives. It gets this process's Ctrl-C."""
     _flush_streams()  # or the keeper would print it again
+
+    # Nothing is written to this pipe. The keeper's read returns once the command's end is closed, even by a kill.
     command_ended, command_lives = os.pipe()
     if not (pid := os.fork()):
         os.close(command_lives)
         _keep(work, command_ended)
     os.close(command_ended)
+
     try:
         with _handling(lambda *_: os.kill(pid, signal.SIGTERM)):
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # not reaped yet, so the handler cannot hit a stranger
     finally:
         os.close(command_lives)
+
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if code < 0:
         raise ZrunError("the drill was killed", "run it again here, which first puts your files back")
@@ -71,6 +75,7 @@ def in_keeper(work: Callable[[], int]) -> int:
 
 
 def _keep(work: Callable[[], int], command_ended: int) -> NoReturn:
+    """Run `work` as the keeper, in the forked child, and exit with its code."""
     code: int = Exit.OWN_FAILURE
     try:
         os.setsid()
@@ -107,13 +112,13 @@ def _interrupt(*_: object) -> NoReturn:
 @contextmanager
 def _handling(handler: Callable[..., object]) -> Iterator[None]:
     """Handle the signals that end a drill. Respects nohup."""
-    handled = [one for one in _ENDING if one != signal.SIGHUP or signal.getsignal(one) != signal.SIG_IGN]
-    before = {one: signal.signal(one, handler) for one in handled}
+    handled = [number for number in _ENDING if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN]
+    previous_handlers = {number: signal.signal(number, handler) for number in handled}
     try:
         yield
     finally:
-        for one, previous in before.items():
-            signal.signal(one, previous)
+        for number, previous in previous_handlers.items():
+            signal.signal(number, previous)
 
 
 @contextmanager
@@ -137,7 +142,8 @@ def only_drill(drills: Path, say: Say) -> Iterator[None]:
         except BlockingIOError:
             say(f"zrun: waiting for another drill in {drills}, because both may write the same files")
             locks.lock(handle, fcntl.LOCK_EX, path)
-        for folder in sorted(found.parent for found in drills.glob(f"*/{JOURNAL}")):
+
+        for folder in sorted(file.parent for file in drills.glob(f"*/{JOURNAL}")):
             say(f"zrun: putting back the files that were changed by the unfinished drill in {folder}")
             journal = Journal(folder.resolve())
             with _uninterrupted():
@@ -165,6 +171,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
                 _end_descendants()
                 calls.close()
                 _require_restored(originals.journal, put_back(originals.journal, aside(folder, name)))
+
     if (refusal := originals.refusal) is not None:
         hint = "give the script a new output folder, or put --run-dir on a disk with more room"
         if refusal.errno == errno.EFBIG:
@@ -194,11 +201,11 @@ def _require_restored(journal: Journal, problems: Sequence[str]) -> None:
 
 
 def _end_descendants() -> None:
-    """A process that is left could still write through an open file."""
+    """Wait for the run's remaining processes, and then kill them. They could still write through an open file."""
     kill_at = time.monotonic() + _LEFTOVERS_S
     give_up_at = kill_at + _LEFTOVERS_S  # on storage that does not answer
-    while (left := psutil.Process().children(recursive=True)) and time.monotonic() < give_up_at:
-        for process in left if time.monotonic() > kill_at else ():
+    while (survivors := psutil.Process().children(recursive=True)) and time.monotonic() < give_up_at:
+        for process in survivors if time.monotonic() > kill_at else ():
             with suppress(psutil.Error):
                 process.kill()
-        psutil.wait_procs(left, timeout=0.05)
+        psutil.wait_procs(survivors, timeout=0.05)

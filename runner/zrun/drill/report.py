@@ -45,6 +45,7 @@ class Report:
 
     folder: Path
     calm: RunResult
+    """The baseline, which is the first run without faults."""
     disturbed: RunResult
     outcomes: Sequence[Outcome]
     compared: Comparison
@@ -96,17 +97,21 @@ def rows(report: Report) -> list[list[str]]:
 def format_summary(report: Report) -> list[str]:
     """Return the lines below the table: the comparison, the verdict and any problems."""
     compared = report.compared
-    outcomes = " · ".join(f"{what} {outcome}" for what, outcome in compared.outcome.items())
-    again = f", {compared.again} repeated across all ranks" if compared.again else ""
-    lines = [f"{outcomes}  ({compared.steps} steps{again})"]
+    outcomes = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome.items())
+    repeats = f", {compared.again} repeated across all ranks" if compared.again else ""
+    lines = [f"{outcomes}  ({compared.steps} steps{repeats})"]
     checks = _name_checks(report)
-    lines.append(" · ".join(f"{what} {check.outcome}" for what, check in checks.items()))
-    unchecked = {what: one.why_not for what, one in checks.items() if one.outcome == NOT_COMPARED and one.why_not}
+    lines.append(" · ".join(f"{aspect} {check.outcome}" for aspect, check in checks.items()))
+
+    unchecked = {
+        aspect: check.why_not for aspect, check in checks.items() if check.outcome == NOT_COMPARED and check.why_not
+    }
     reasons: dict[str, list[str]] = {}
-    for what, why in (compared.why_not | unchecked).items():
-        reasons.setdefault(why, []).append(what)
-    lines += [f"{', '.join(whats)} not compared: {why}" for why, whats in reasons.items()]
+    for aspect, why in (compared.why_not | unchecked).items():
+        reasons.setdefault(why, []).append(aspect)
+    lines += [f"{', '.join(aspects)} not compared: {why}" for why, aspects in reasons.items()]
     lines += compared.gaps
+
     if report.calm.trainings > 1:
         lines.append(f"only the first of the command's {report.calm.trainings} trainings was drilled")
     if report.left_out_from is not None:
@@ -116,6 +121,7 @@ def format_summary(report: Report) -> list[str]:
         )
     if compared.others:
         lines.append(f"other metrics that differ (ignored): {', '.join(compared.others)}")
+
     if report.passed:
         return [*lines, f"PASSED: {_describe_pass(report)}{_describe_unseen(report)}"]
     details = [*report.problems, *_explain(report), f"output: {report.disturbed.log}"]
@@ -129,10 +135,11 @@ def _name_checks(report: Report) -> dict[str, Check]:
 def list_unseen(report: Report) -> list[str]:
     """Return all that the drill has not compared."""
     compared = report.compared
+    # The text of each gap begins with the name of its aspect.
     partial = {gap.split()[0] for gap in compared.gaps}
-    unseen = [*compared.why_not, *(f"some {what}" for what in compared.outcome if what in partial)]
-    for what, check in _name_checks(report).items():
-        unseen += [what] if check.outcome == NOT_COMPARED else check.left_out
+    unseen = [*compared.why_not, *(f"some {aspect}" for aspect in compared.outcome if aspect in partial)]
+    for aspect, check in _name_checks(report).items():
+        unseen += [aspect] if check.outcome == NOT_COMPARED else check.left_out
     return [*unseen, "the script's other variables"]
 
 
@@ -176,20 +183,24 @@ def _explain(report: Report) -> list[str]:
         lines.append("The runs differ before the first fault.")
     elif by_chance is not None and report.outcomes:
         lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
+
     if report.restores.differences:
         lines.append("Both values are from the disturbed run, so the resume causes this.")
     elif wrong is not None and by_chance is not None:
         lines.append(f"The script is not deterministic, but this differs only after a resume: {wrong}")
     elif wrong is not None:
         lines.append("Two runs without faults are equal, so the resume causes this.")
+
     if wrong is not None:
         lines.append(_LIKELY_CAUSES[wrong.what])
     elif by_chance is not None:
         lines.append(_MAKE_DETERMINISTIC)
+
     if report.answer.resume is Resume.STARTED_OVER:
         lines.append("The script has to save before a fault, and to load that checkpoint at a restart.")
         if report.calm.ended_early:
             lines.append(f"If its first save comes after step {report.calm.traced.last_step}, raise --steps.")
+
     risks = report.disturbed.verdict.get("resume_risks") or []
     return lines + [f"resume risk [{risk['code']}]: {risk['what']}" for risk in risks]
 
@@ -207,7 +218,7 @@ def as_json(report: Report) -> dict[str, Any]:
         "folder": str(report.folder),
         "overrides": list(report.overrides),
         "runs": {run.name: _run(run) for run in (report.calm, report.disturbed, report.control) if run is not None},
-        "faults": [_fault(one) for one in report.outcomes],
+        "faults": [_fault(outcome) for outcome in report.outcomes],
         "equal": {
             **compared.outcome,
             "restored": report.restores.outcome,
@@ -226,8 +237,8 @@ def as_json(report: Report) -> dict[str, Any]:
     }
 
 
-def _difference(one: Difference | None) -> dict[str, Any] | None:
-    return None if one is None else asdict(one)
+def _difference(difference: Difference | None) -> dict[str, Any] | None:
+    return None if difference is None else asdict(difference)
 
 
 def _run(run: RunResult) -> dict[str, Any]:
@@ -246,22 +257,23 @@ def _run(run: RunResult) -> dict[str, Any]:
     }
 
 
-def _fault(one: Outcome) -> dict[str, Any]:
-    fault = one.fault
+def _fault(outcome: Outcome) -> dict[str, Any]:
+    fault = outcome.fault
     return {
         "kind": fault.kind.name,
         "rank": fault.rank,
         "step": fault.step,
-        "came": one.came or None,
-        "survived": not one.problem,
-        "problem": one.problem or None,
-        "told": one.summary or None,
-        "detected_s": None if one.detected_s is None else round(one.detected_s, 3),
-        "recovered_s": None if one.recovered_s is None else round(one.recovered_s, 3),
-        "steps_lost": one.steps_lost,
-        "resumed_from": one.resumed_from,
-        "incidents": [i["id"] for i in one.incidents],
+        "came": outcome.came or None,
+        "survived": not outcome.problem,
+        "problem": outcome.problem or None,
+        "told": outcome.summary or None,
+        "detected_s": None if outcome.detected_s is None else round(outcome.detected_s, 3),
+        "recovered_s": None if outcome.recovered_s is None else round(outcome.recovered_s, 3),
+        "steps_lost": outcome.steps_lost,
+        "resumed_from": outcome.resumed_from,
+        "incidents": [incident["id"] for incident in outcome.incidents],
         "said_by_the_job": [
-            {k: i.get(k) for k in ("class", "rank", "detected_s", "recovered_s", "steps_lost")} for i in one.incidents
+            {key: incident.get(key) for key in ("class", "rank", "detected_s", "recovered_s", "steps_lost")}
+            for incident in outcome.incidents
         ],
     }

@@ -34,6 +34,7 @@ _POLL_S: Final = 0.02
 _STOPS_WITHIN_S: Final = 60.0
 _SECOND_SIGNAL_S: Final = 1.0
 _LABEL: Final = 63
+"""The greatest length of a job's name, which must leave room for the suffix below."""
 _MARK: Final = "-drill"
 _CHECKPOINTS: Final = "checkpoints"
 
@@ -52,15 +53,15 @@ class DrillRequest:
     spec: JobSpec
     arguments: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
-    """For `zrun launch` or `zrun`, such as --set."""
+    """Options for `zrun launch` or `zrun`, such as --set."""
     within_s: float | None = None
     """The time limit per run."""
     steps: int = 0
     """The number of steps after which a run is ended. With 0, it runs to its end."""
     variables: Mapping[str, str] = field(default_factory=dict)
-    """For the environment of a command."""
+    """Variables to add to the environment of a command."""
     parent: Path = Path()
-    """Of `drills/`, unless there is a job file."""
+    """The folder in which `drills/` is created, unless there is a job file."""
     protects_files: bool = True
     caches: tuple[Path, ...] = ()
     """Folders whose changes are not undone."""
@@ -107,6 +108,7 @@ def make_folder(request: DrillRequest) -> Path:
     drills = (request.parent if request.file is None else request.file.parent).absolute() / "drills"
     folder = drills / f"{request.spec.name}-{stamp}"
     count = 1
+
     try:
         private_files.make_unversioned_folder(drills)
         while True:
@@ -123,7 +125,12 @@ def make_folder(request: DrillRequest) -> Path:
 
 
 class Run:
-    """One run of the job, named UNDISTURBED, DISTURBED or CONTROL. The later ones are given the first as `baseline`."""
+    """One run of the job, named UNDISTURBED, DISTURBED or CONTROL. The later ones are given the first as `baseline`.
+
+    It starts an ordinary zrun as a child. A variable tells the ranks where to write their traces and which faults to
+    inject. Meanwhile, this process follows the traces, injects the external faults, and stops the job once it has made
+    enough steps.
+    """
 
     def __init__(
         self,
@@ -141,11 +148,13 @@ class Run:
         self._faults = faults
         self._runs = folder / name
         self._log = folder / f"{name}.log"
-        can_wait = not any(one.kind.outside for one in faults)  # a rank that waits cannot save at a preemption
+
+        can_wait = not any(fault.kind.outside for fault in faults)  # a rank that waits cannot save at a preemption
         self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
         if baseline is not None:
             traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
             self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(traces))
+
         self._command = _command(request, self._runs, overrides)
         self._outside = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
         self._traces = TraceReader(self._drill.traces)
@@ -153,8 +162,9 @@ class Run:
 
     def run(self, start: Start = lambda starter: starter()) -> RunResult:
         """Run the job, whose processes are started through `start`."""
-        for place in (self._runs, self._drill.traces, self._drill.came):
-            private_files.make_folder(place)
+        for folder in (self._runs, self._drill.traces, self._drill.came):
+            private_files.make_folder(folder)
+
         began = time.monotonic()
         deadline = None if self._request.within_s is None else began + self._request.within_s
         launches = 0
@@ -177,7 +187,7 @@ class Run:
             traced.add_samples(run)
         if self._request.steps:
             traced.cut(self._request.steps)
-        came = {one.number: self._drill.came / f"{one.number}.json" for one in self._faults}
+        came = {fault.number: self._drill.came / f"{fault.number}.json" for fault in self._faults}
         return RunResult(
             self._name,
             code,
@@ -207,6 +217,7 @@ class Run:
                 )
             )
         self._outside.launch = process
+
         try:
             while process.poll() is None:
                 traced = self._traces.read()
@@ -225,11 +236,11 @@ class Run:
     def _end_early(self) -> bool:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
-        done = [one for one in self._traces.trainings() if steps and one.is_past(steps)]
-        if not done or not self._outside.is_over(done[0]):
+        finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
+        if not finished_traces or not self._outside.is_over(finished_traces[0]):
             return False
         self._ended_early = True
-        self._stop_job(done[0].job)
+        self._stop_job(finished_traces[0].job)
         return True
 
     def _stop_leftover_jobs(self) -> None:

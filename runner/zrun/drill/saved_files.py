@@ -15,16 +15,21 @@ _NONE_SAVED: Final = "the runs left no file of tensors in common"
 
 
 class SavedFiles:
-    """What one run has left behind. `aside` is the folder to which the drill has moved that."""
+    """What one run has left behind. `aside` is the folder to which the drill has moved that.
+
+    `tensors` has the digest of each tensor in each file, and `steps` the step at which a file was last saved. Both go
+    by the path under which the script has written the file.
+    """
 
     def __init__(self, result: RunResult, aside: Path) -> None:
-        files = (one for one in copies.tree(aside) if one.is_file() and not one.is_symlink())
-        digests = {"/" / one.relative_to(aside): digest_tensors(one) for one in files}
-        self.tensors = {path: found for path, found in digests.items() if found}
-        known = history.replay(result.ledger())
-        self.steps = {path: file.save.step for path, file in known.items() if file.save is not None}
-        states = {path for path, file in known.items() if file.kind is Kind.STATE}
-        self.unread = {path for path in states if digests.get(path) is None}
+        files = (path for path in copies.tree(aside) if path.is_file() and not path.is_symlink())
+        digests = {"/" / path.relative_to(aside): digest_tensors(path) for path in files}
+        self.tensors = {path: tensors for path, tensors in digests.items() if tensors}
+
+        saved_files = history.replay(result.ledger())
+        self.steps = {path: file.save.step for path, file in saved_files.items() if file.save is not None}
+        checkpoints = {path for path, file in saved_files.items() if file.kind is Kind.STATE}
+        self.unread = {path for path in checkpoints if digests.get(path) is None}
         """Checkpoints of another format, and those that the drill could not keep."""
         self.ended_early = result.ended_early
         self.last_step = result.traced.last_step
@@ -44,6 +49,7 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
         if len(steps) > 1 or is_unsure or varies or before.keys().isdisjoint(now):
             left_out.add(path)
             continue
+
         check.compared += 1
         if before.keys() != now.keys():
             check.left_out.append(f"the tensors that only one {_shorten(path)} has")
@@ -51,6 +57,7 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
             name = f"{_shorten(path)} ({format_list(names, 3)})" if names[0] else _shorten(path)
             step = min(steps, default=first.last_step)
             check.differences.append(Difference(FILES, name, step, 0, 0, before[names[0]], now[names[0]]))
+
     check.left_out += sorted(map(_shorten, left_out))
     return check
 

@@ -24,10 +24,10 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
             file.seek(0)
             if path.suffix == ".safetensors":
                 entries = parse_header(path).tensors.items()
-                return {name: _digest(file, one.start, one.end - one.start) for name, one in entries}
+                return {name: _digest(file, entry.start, entry.end - entry.start) for name, entry in entries}
             if magic == _NUMPY_MAGIC:
                 return dict(_of_array("", file, path.stat().st_size))
-            if magic.startswith(b"PK"):
+            if magic.startswith(b"PK"):  # a zip archive
                 with zipfile.ZipFile(file) as archive:
                     # A .distcp file is a series of archives, of which only the last would be read.
                     is_whole = any(entry.header_offset == 0 for entry in archive.infolist())
@@ -49,11 +49,16 @@ def _digest(file: IO[bytes], start: int, size: int) -> str:
 
 
 def _of_array(name: str, file: IO[bytes], size: int) -> Iterator[tuple[str, str]]:
+    """Yield the name and digest of a NumPy array, unless its header says that it holds Python objects."""
     if b"'|O'" not in file.readline():  # equal objects may be pickled differently
         yield name, _digest(file, 0, size)
 
 
 def _of_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
+    """Yield the name and digest of each tensor in an archive of NumPy or of `torch.save`.
+
+    The latter has the structure in `data.pkl`, and the bytes of each storage in `data/KEY`.
+    """
     for entry in archive.infolist():
         folder, _, name = entry.filename.partition("/")
         if entry.filename.endswith(".npy"):
@@ -81,9 +86,9 @@ class _Tensor(NamedTuple):
 def _digest_tensor(archive: zipfile.ZipFile, member: str, tensor: _Tensor) -> str:
     """Digest the storage from the tensor's first element to its last."""
     item_bytes = archive.getinfo(member).file_size // max(1, tensor.storage.elements)
-    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.strides, strict=True))
+    last_index = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.strides, strict=True))
     with archive.open(member) as file:
-        return _digest(file, tensor.offset * item_bytes, (last + 1) * item_bytes if all(tensor.shape) else 0)
+        return _digest(file, tensor.offset * item_bytes, (last_index + 1) * item_bytes if all(tensor.shape) else 0)
 
 
 def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
@@ -94,6 +99,7 @@ def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
         path, value = queue.popleft()
         arguments = value.arguments if isinstance(value, Outline) else ()
         if arguments and isinstance(arguments[0], Reference):
+            # torch pickles a tensor as a call whose arguments begin with its storage, offset, shape and strides.
             _, kind, key, _, elements = arguments[0].value
             if kind.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
                 yield path.lstrip("/"), _Tensor(_Storage(key, elements), *arguments[1 : len(_Tensor._fields)])

@@ -41,7 +41,7 @@ class Step:
     metrics: dict[str, str]
     """What a Session has reported, other than losses."""
     state: State
-    """After the update."""
+    """The state after the step's update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,17 +91,17 @@ class RunTrace:
 
     @property
     def last_step(self) -> int:
-        return max((one.step for one in self.steps), default=0)
+        return max((step.step for step in self.steps), default=0)
 
     @property
     def session(self) -> bool:
-        """Did a Session count the steps?"""
-        return any(one.session for one in self.steps)
+        """Whether a Session has counted the steps."""
+        return any(step.session for step in self.steps)
 
     def done_by_all(self, attempt: int) -> int:
         """The last step that every rank of that attempt has completed."""
         done = self.completed.get(attempt, {})
-        ranks = [rank for one, rank in self.pids if one == attempt]
+        ranks = [rank for rank_attempt, rank in self.pids if rank_attempt == attempt]
         return min((done.get(rank, 0) for rank in ranks), default=0)
 
     def done_by_any(self, attempt: int) -> int:
@@ -117,19 +117,25 @@ class RunTrace:
 
     def first_step(self, attempt: int) -> Step | None:
         """Return the attempt's first step, as completed by its slowest rank."""
-        of_attempt = [one for one in self.steps if one.attempt == attempt]
-        first = min((one.step for one in of_attempt), default=0)
-        return max((one for one in of_attempt if one.step == first), key=lambda one: one.at, default=None)
+        of_attempt = [step for step in self.steps if step.attempt == attempt]
+        first = min((step.step for step in of_attempt), default=0)
+        return max((step for step in of_attempt if step.step == first), key=lambda step: step.at, default=None)
 
     def resumed_at(self, attempt: int) -> int | None:
-        """Return the attempt's first step after those that it has left out, also after steps that warm up."""
-        steps = {one.step for one in self.steps if one.attempt == attempt}
+        """Return the step at which the attempt has resumed, or None if it has started over.
+
+        That is its first step after a gap, because a script may make steps that warm up before it loads a checkpoint.
+        """
+        steps = {step.step for step in self.steps if step.attempt == attempt}
         return min((step for step in steps if step > self.start and step - 1 not in steps), default=None)
 
     def before_updates(self) -> dict[tuple[int, int, int], State]:
         """Return the state before each step's updates, by attempt, rank and step."""
-        offsets = {one.attempt: one.step - one.counted for one in self.steps}
-        return {(a, rank, step + offsets.get(a, 0)): state for (a, rank, step), state in self._before.items()}
+        offsets = {step.attempt: step.step - step.counted for step in self.steps}
+        return {
+            (attempt, rank, step + offsets.get(attempt, 0)): state
+            for (attempt, rank, step), state in self._before.items()
+        }
 
     def take(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         """Add one line from a rank's trace file."""
@@ -156,8 +162,10 @@ class RunTrace:
     def _take_step(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         number = int(line["step"])
         counted = int(line.get("counted", number))
+        # The record shares the dictionary of losses, so it also gets those whose line comes later.
         record = StepRecord(number, {Part.LOSSES: self._losses.setdefault((attempt, rank, counted), {})})
         record.add(line["parts"])
+
         step = Step(
             attempt=attempt,
             rank=rank,
@@ -169,6 +177,7 @@ class RunTrace:
             metrics=line.get("metrics", {}),
             state=line.get("state", {}),
         )
+
         self.steps.append(step)
         self.framework |= bool(line.get("framework"))
         self.began.setdefault(attempt, number)
@@ -177,15 +186,15 @@ class RunTrace:
     def add_samples(self, run: RunFolder) -> None:
         """Give the steps their samples, from the records that every job keeps."""
         records = {key: RankRecord.read(run.batch_records(key[0]), key[1]) for key in self.pids}
-        for one in self.steps:
-            if Part.SAMPLES not in one.record.parts:  # a Session names its batches
-                one.record.add({Part.SAMPLES: {"": records[one.attempt, one.rank].used_in(one.counted)}})
+        for step in self.steps:
+            if Part.SAMPLES not in step.record.parts:  # a Session names its batches
+                step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.counted)}})
 
     def cut(self, count: int) -> None:
         """Forget what has followed the first `count` steps."""
         last = self.start + count - 1
-        self.steps = [one for one in self.steps if one.step <= last]
-        self.ends = [one for one in self.ends if one.step <= last]
+        self.steps = [step for step in self.steps if step.step <= last]
+        self.ends = [end for end in self.ends if end.step <= last]
 
 
 class TraceReader:
@@ -207,4 +216,4 @@ class TraceReader:
 
     def trainings(self) -> list[RunTrace]:
         """Return the jobs that have taken steps, in the order in which they began."""
-        return sorted((one for one in self._jobs.values() if one.steps), key=lambda one: one.steps[0].at)
+        return sorted((trace for trace in self._jobs.values() if trace.steps), key=lambda trace: trace.steps[0].at)

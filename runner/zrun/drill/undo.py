@@ -1,4 +1,8 @@
-"""Puts the user's files back after a drill's run. It needs only the journal, and may be repeated after a kill."""
+"""Puts the user's files back after a drill's run. It needs only the journal, and may be repeated after a kill.
+
+Two things are restored, in this order: the *content* of each file that the run has written in place, and each *name*
+that it has created, removed or given to another file. originals.py has kept what is needed for both.
+"""
 
 import os
 import shutil
@@ -24,12 +28,14 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
     """
     if not journal.path.exists():
         return []
+
     problems: list[str] = []
     if not journal.is_undone:
         if after_kill:  # first, because this attempt changes files too, and may be killed in turn
             journal.add(changed_since=_find_changed_since(journal))
         with journal.showing_life():
             problems = _restore_all(journal, aside)
+
     if not problems:
         _delete_originals(journal)
     for folder, time in journal.folder_times.items() if not after_kill else ():
@@ -46,6 +52,7 @@ def _restore_all(journal: Journal, aside: Path) -> list[str]:
         *((path, partial(_restore_content, journal, path, aside)) for path in journal.contents),
         *((path, partial(_restore_name, journal, path, aside)) for path in names),  # a folder's contents come before it
     ]
+
     problems = []
     for path, restore in steps:
         try:
@@ -67,33 +74,38 @@ def _delete_originals(journal: Journal) -> None:
 
 
 def _find_changed_since(journal: Journal) -> list[Path]:
-    """The time of the last status change also reveals an older file that was moved or copied there."""
-    time = journal.last_alive()
+    """Return the paths that someone else has changed since the drill was killed.
+
+    The time of the last status change also reveals an older file that was moved or copied there.
+    """
+    last_alive = journal.last_alive()
     names = [path for path, was in journal.was.items() if was is not Was.NEW_FOLDER]
     changed = []
     for path in (*names, *(_locate(journal, path) for path in journal.contents)):
-        files = filter(None, (copies.status(one) for one in copies.tree(path) if not copies.is_folder(one)))
-        if any(max(found.st_mtime, found.st_ctime) > time for found in files):
+        statuses = filter(None, (copies.status(file) for file in copies.tree(path) if not copies.is_folder(file)))
+        if any(max(status.st_mtime, status.st_ctime) > last_alive for status in statuses):
             changed.append(path)
     return changed
 
 
 def _locate(journal: Journal, path: Path) -> Path:
     """Return where the file is that had this name before the run."""
-    holders = [one for one in (path, *path.parents) if one in journal.kept]
-    places = (journal.kept[one].place / path.relative_to(one) for one in holders)
+    holders = [holder for holder in (path, *path.parents) if holder in journal.kept]
+    places = (journal.kept[holder].place / path.relative_to(holder) for holder in holders)
     return next(filter(os.path.lexists, places), path)
 
 
 def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
+    """Write a file's original bytes back, after copying the run's version below `aside`."""
     content, inode = journal.contents[path]
     file = _locate(journal, path)
-    now = copies.status(file)
-    is_replaced = now is None or (file == path and now.st_ino != inode)
+    current = copies.status(file)
+    is_replaced = current is None or (file == path and current.st_ino != inode)
     if is_replaced or file in journal.changed_since:
         if not copies.has_same_content(content, file):
             raise _ChangedSinceError
         return
+
     if not journal.covers(path) and not copies.has_same_content(content, file):
         with suppress(OSError):  # the original matters more than what the run has written
             below(aside, path).parent.mkdir(parents=True, exist_ok=True)
@@ -103,38 +115,49 @@ def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
 
 def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
     was = journal.was[path]
-    now = copies.status(path)
+    current = copies.status(path)
     if was is Was.NEW_FOLDER:
         with suppress(OSError):  # it is gone, or has files of others
             path.rmdir()
     elif was is Was.KEPT:
-        _restore_original(journal, path, now, aside)
-    elif now is not None and path not in journal.changed_since:
+        _restore_original(journal, path, current, aside)
+    elif current is not None and path not in journal.changed_since:
         _move_aside(path, aside)
 
 
-def _restore_original(journal: Journal, path: Path, now: os.stat_result | None, aside: Path) -> None:
+def _restore_original(journal: Journal, path: Path, current: os.stat_result | None, aside: Path) -> None:
+    """Give the name back to the kept original. `current` is the status of what has that name now."""
     place, inode = journal.kept[path]
     original = copies.status(place)
-    if original is None and now is None:
+    if original is None and current is None:
         raise FileNotFoundError(f"its original, {place}, is gone")
-    if original is None or (now is not None and os.path.samestat(now, original)):
+    if original is None or (current is not None and os.path.samestat(current, original)):
         return  # it is back, or has never left
     if path in journal.changed_since:
         raise _ChangedSinceError
-    if now is not None and now.st_ino == inode and stat.S_ISREG(now.st_mode) and stat.S_ISREG(original.st_mode):
+
+    if (
+        current is not None
+        and current.st_ino == inode
+        and stat.S_ISREG(current.st_mode)
+        and stat.S_ISREG(original.st_mode)
+    ):
         copies.write_back(place, path)  # it could not be linked, so the drill has only a copy
         return
-    if now is not None:
+    if current is not None:
         _move_aside(path, aside)
     copies.move_back(place, path)
 
 
 def _move_aside(path: Path, aside: Path) -> None:
-    """A file that has a name elsewhere is left out. It may be one of the user's, which the run has renamed."""
+    """Move what the run has written below `aside`, or delete it if that is on another file system.
+
+    A file that has a name elsewhere is left out. It may be one of the user's, which the run has renamed.
+    """
     if not copies.rename(path, place := below(aside, path)):
         copies.delete(path)
         return
+
     for file in list(copies.tree(place)):
         if not copies.is_folder(file) and file.lstat().st_nlink > 1:
             with suppress(OSError):

@@ -52,13 +52,15 @@ class Activations:
 
 def estimate_activations(shape: Shape, checkpointing: str) -> Activations:
     """Estimate one sample's activations and logits. Full checkpointing keeps layer inputs plus one whole layer."""
-    attending = shape.layers - shape.deltanet_layers
-    each = ([attention_layer(shape)] if attending else []) + ([deltanet_layer(shape)] if shape.deltanet_layers else [])
+    attention_layers = shape.layers - shape.deltanet_layers
+    each = ([attention_layer(shape)] if attention_layers else []) + (
+        [deltanet_layer(shape)] if shape.deltanet_layers else []
+    )
     if checkpointing == "full":
-        layers = shape.layers * shape.item_bytes * shape.hidden + max(each)
+        layers_bytes = shape.layers * shape.item_bytes * shape.hidden + max(each)
     else:
-        layers = attending * attention_layer(shape) + shape.deltanet_layers * deltanet_layer(shape)
-    return Activations(shape.sequence * (layers + _output_layers(shape)), shape.sequence * max(each))
+        layers_bytes = attention_layers * attention_layer(shape) + shape.deltanet_layers * deltanet_layer(shape)
+    return Activations(shape.sequence * (layers_bytes + _output_layers(shape)), shape.sequence * max(each))
 
 
 def attention_layer(shape: Shape) -> float:
@@ -66,42 +68,46 @@ def attention_layer(shape: Shape) -> float:
 
     With a plain MLP, dropout, quadratic attention and 16 bits this is 34 h + 5 a s (Korthikanti et al. 2022).
     """
-    c = shape.item_bytes
+    item_bytes = shape.item_bytes
     s = shape
     kv = (s.kv_heads or s.heads) * s.width
     q = s.heads * s.width
-    saved = c * s.hidden + c * (q + 2 * kv) + c * q  # input of the projections, q, k, v, input of the output projection
+    saved = (
+        item_bytes * s.hidden + item_bytes * (q + 2 * kv) + item_bytes * q
+    )  # input of the projections, q, k, v, input of the output projection
     if s.flash:
         saved += 4 * s.heads  # log-sum-exp of each row
     else:
-        saved += c * s.heads * s.sequence  # softmax's output
+        saved += item_bytes * s.heads * s.sequence  # softmax's output
         if s.dropout:
-            saved += (c + 1) * s.heads * s.sequence  # dropout's output and mask
+            saved += (item_bytes + 1) * s.heads * s.sequence  # dropout's output and mask
     return saved + _rest_of_layer(s)
 
 
 def deltanet_layer(shape: Shape) -> float:
     """Return bytes per token in the chunked form (Yang et al. 2024), which stores one state per chunk."""
-    c = shape.item_bytes
+    item_bytes = shape.item_bytes
     s = shape
     wide = s.heads * s.width
-    saved = c * s.hidden  # input of the projections
-    saved += 2 * c * 3 * wide  # inputs of the short convolution and of its SiLU
-    saved += c * 3 * wide  # q, k (of unit length), v
+    saved = item_bytes * s.hidden  # input of the projections
+    saved += 2 * item_bytes * 3 * wide  # inputs of the short convolution and of its SiLU
+    saved += item_bytes * 3 * wide  # q, k (of unit length), v
     saved += 2 * 4 * s.heads  # decay and beta in fp32
-    saved += c * s.heads * CHUNK  # the solved triangular system of the chunk
-    saved += c * s.heads * s.width * s.width / CHUNK  # the state before each chunk
-    saved += 3 * c * wide  # output of the rule, its gate, the product
+    saved += item_bytes * s.heads * CHUNK  # the solved triangular system of the chunk
+    saved += item_bytes * s.heads * s.width * s.width / CHUNK  # the state before each chunk
+    saved += 3 * item_bytes * wide  # output of the rule, its gate, the product
     return saved + _rest_of_layer(s)
 
 
-def _rest_of_layer(s: Shape) -> float:
+def _rest_of_layer(shape: Shape) -> float:
     """Return bytes per token for the inputs of two norms, the MLP and the dropout masks."""
-    c = s.item_bytes
-    mlp = c * s.hidden + c * s.mlp_width * (4 if s.gated else 2)  # gated: gate, its SiLU, value, product
-    return 2 * c * s.hidden + mlp + (2 * s.hidden if s.dropout else 0)
+    item_bytes = shape.item_bytes
+    mlp = item_bytes * shape.hidden + item_bytes * shape.mlp_width * (
+        4 if shape.gated else 2
+    )  # gated: gate, its SiLU, value, product
+    return 2 * item_bytes * shape.hidden + mlp + (2 * shape.hidden if shape.dropout else 0)
 
 
-def _output_layers(s: Shape) -> float:
+def _output_layers(shape: Shape) -> float:
     """Return bytes per token for the final norm's input and output, the logits, their fp32 copy and log-softmax."""
-    return 2 * s.item_bytes * s.hidden + s.vocabulary * (s.item_bytes + 4 + 4)
+    return 2 * shape.item_bytes * shape.hidden + shape.vocabulary * (shape.item_bytes + 4 + 4)

@@ -47,29 +47,32 @@ class Measurement:
 
 
 def fit_link(rows: list[dict[str, Any]], ranks: int) -> tuple[float, float]:
-    """Return (bytes per second, seconds per hop), as medians of fits to each collective's extreme sizes."""
+    """Return a link's bytes per second and its seconds per hop, as medians over the kinds of collective.
+
+    The smallest message shows the latency. The extra time that the largest one takes shows the bandwidth.
+    """
     rates = []
-    hops = []
+    hop_times_s = []
     for op in {str(row["op"]) for row in rows}:
-        mine = sorted((row for row in rows if row["op"] == op), key=lambda row: int(row["bytes"]))
-        small = mine[0]
-        large = mine[-1]
-        past = ROUNDS[op] * (ranks - 1) / ranks * (large["bytes"] - small["bytes"])
+        rows_by_size = sorted((row for row in rows if row["op"] == op), key=lambda row: int(row["bytes"]))
+        small = rows_by_size[0]
+        large = rows_by_size[-1]
+        extra_bytes = ROUNDS[op] * (ranks - 1) / ranks * (large["bytes"] - small["bytes"])
         # On a busy machine the small size can take as long as the large one, so the difference needs a floor.
-        rates.append(past / max(large["seconds"] - small["seconds"], large["seconds"] * 0.01))
-        hops.append(small["seconds"] / (ROUNDS[op] * (ranks - 1)))
-    return median(rates), median(hops)
+        rates.append(extra_bytes / max(large["seconds"] - small["seconds"], large["seconds"] * 0.01))
+        hop_times_s.append(small["seconds"] / (ROUNDS[op] * (ranks - 1)))
+    return median(rates), median(hop_times_s)
 
 
-def parse_measurement(found: Mapping[str, Any], host: str) -> Measurement:
+def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
     """Convert a benchmark's output. A node's ranks send concurrently, so its inter-node bandwidth is their sum."""
-    local = int(found["local"])
-    nodes = int(found["nodes"])
-    sizes = [(op, size) for op in found["ops"] for size in found["sizes"]]
+    local = int(output["local"])
+    nodes = int(output["nodes"])
+    sizes = [(op, size) for op in output["ops"] for size in output["sizes"]]
     rows = {
         kind: [
             {"link": kind, "op": op, "bytes": size, "seconds": took}
-            for (op, size), took in zip(sizes, found[kind], strict=bool(found[kind]))
+            for (op, size), took in zip(sizes, output[kind], strict=bool(output[kind]))
         ]
         for kind in ("intra", "inter")
     }
@@ -77,7 +80,7 @@ def parse_measurement(found: Mapping[str, Any], host: str) -> Measurement:
     inter, far_hop = fit_link(rows["inter"], nodes) if rows["inter"] else (0.0, 0.0)
     now = current_timestamp(timespec="seconds")
     return Measurement(
-        host, now, found["backend"], local, intra, hop, rows["intra"] + rows["inter"], nodes, inter * local, far_hop
+        host, now, output["backend"], local, intra, hop, rows["intra"] + rows["inter"], nodes, inter * local, far_hop
     )
 
 
@@ -87,8 +90,8 @@ def measure(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Me
     `env` must let `python` import zrun.worker. Raises the errors of `subprocesses.run`.
     """
     hint = f"it needs torch in {python} and resources for {ranks} processes"
-    found = subprocesses.run_ranks(python, ranks, BENCHMARK_ARGS, workdir, env, "the collective benchmark", hint)
-    return parse_measurement(found, socket.gethostname())
+    output = subprocesses.run_ranks(python, ranks, BENCHMARK_ARGS, workdir, env, "the collective benchmark", hint)
+    return parse_measurement(output, socket.gethostname())
 
 
 def measure_wraps(
@@ -103,10 +106,10 @@ def measure_wraps(
     return dict(subprocesses.run_ranks(python, ranks, trial, workdir, env, "the wrap policy benchmark", hint))
 
 
-def save_measurement(path: Path, one: Measurement) -> None:
+def save_measurement(path: Path, measurement: Measurement) -> None:
     """Cache a measurement, replacing any earlier one for the same host."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    atomic_files.write_json(path, {**read_json(path), one.host: asdict(one)})
+    atomic_files.write_json(path, {**read_json(path), measurement.host: asdict(measurement)})
 
 
 def load_measurement(path: Path, host: str | None = None) -> Measurement | None:

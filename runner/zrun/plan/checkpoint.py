@@ -14,7 +14,10 @@ from zrun.plan.strategies import Choice
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """Bandwidths in bytes per second; None if unknown."""
+    """Bandwidths in bytes per second; None if unknown.
+
+    `rate` is that of the storage, for all ranks together. `staging` is that of one rank's copy to host memory.
+    """
 
     rate: float | None = None
     staging: float | None = None
@@ -46,14 +49,14 @@ class CheckpointCost:
 def estimate_checkpoint(model: Model, recipe: Recipe, world: int, storage: Storage) -> CheckpointCost:
     """Estimate a checkpoint's cost. Ranks write equal shares, because zrun divides replicated tensors among them."""
     weights = model.params * recipe.parameter_bytes
-    whole = weights + model.trainable * recipe.optimizer_bytes
+    total = weights + model.trainable * recipe.optimizer_bytes
     return CheckpointCost(
-        whole,
-        whole / world,
+        total,
+        total / world,
         weights,
-        whole / storage.rate if storage.rate else None,
-        whole / storage.rate if storage.rate else None,
-        whole / world / storage.staging if storage.staging else None,
+        total / storage.rate if storage.rate else None,
+        total / storage.rate if storage.rate else None,
+        total / world / storage.staging if storage.staging else None,
     )
 
 

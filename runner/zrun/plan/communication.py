@@ -62,124 +62,137 @@ class Cost:
     """The part of `seconds` that is bound by inter-node links."""
 
 
-def group_ring(size: int, place: Layout) -> Ring:
+def group_ring(size: int, layout: Layout) -> Ring:
     """Return the ring of `size` consecutive ranks, which spans part of a node or whole nodes."""
-    local = min(size, place.per_node)
-    return Ring(local, max(1, size // place.per_node), place.per_node // local)
+    local = min(size, layout.per_node)
+    return Ring(local, max(1, size // layout.per_node), layout.per_node // local)
 
 
-def replica_ring(group: int, place: Layout) -> Ring:
+def replica_ring(group: int, layout: Layout) -> Ring:
     """Return the ring of the ranks that hold the same shard in different groups."""
-    replicas = place.world // group
-    local = min(max(1, place.per_node // group), replicas)
-    return Ring(local, replicas // local, place.per_node // local)
+    replicas = layout.world // group
+    local = min(max(1, layout.per_node // group), replicas)
+    return Ring(local, replicas // local, layout.per_node // local)
 
 
 def list_collectives(
-    choice: Choice, model: Model, recipe: Recipe, place: Layout, accumulate: int, sync: str
+    choice: Choice, model: Model, recipe: Recipe, layout: Layout, accumulate: int, sync: str
 ) -> list[Collective]:
     """List one optimizer step's collectives. Sharded gradients are reduced in every backward unless `sync` is last."""
     parameters = model.params * recipe.gather_bytes
     gradients = model.trainable * recipe.reduce_bytes
-    kind = choice.strategy
-    everyone = group_ring(place.world, place)
-    buckets = max(1, -int(-gradients // DDP_BUCKET_BYTES))
-    if not kind.optimizer:
-        found = [Collective("all_reduce", "gradients", gradients, buckets, everyone)]
-    elif not kind.parameters:
-        reduces = accumulate if kind.gradients and sync == "every" else 1
-        found = [
-            Collective("reduce_scatter", "gradients", reduces * gradients, reduces * buckets, everyone),
-            Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, everyone),
+    strategy = choice.strategy
+    world_ring = group_ring(layout.world, layout)
+    buckets = max(1, -int(-gradients // DDP_BUCKET_BYTES))  # rounded up
+
+    if not strategy.optimizer:
+        collectives = [Collective("all_reduce", "gradients", gradients, buckets, world_ring)]
+    elif not strategy.parameters:
+        reduces = accumulate if strategy.gradients and sync == "every" else 1
+        collectives = [
+            Collective("reduce_scatter", "gradients", reduces * gradients, reduces * buckets, world_ring),
+            Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, world_ring),
         ]
     else:
-        found = _sharded(choice, model, (parameters, gradients), place, accumulate, sync)
-    return [one for one in found if one.ring.size > 1 and one.bytes > 0]
+        collectives = _sharded(choice, model, (parameters, gradients), layout, accumulate, sync)
+    return [collective for collective in collectives if collective.ring.size > 1 and collective.bytes > 0]
 
 
 def _sharded(
-    choice: Choice, model: Model, sizes: tuple[float, float], place: Layout, accumulate: int, sync: str
+    choice: Choice, model: Model, sizes: tuple[float, float], layout: Layout, accumulate: int, sync: str
 ) -> list[Collective]:
     """List FSDP's collectives: all-gather for forward, again for backward if resharded, then reduce-scatter."""
     parameters, gradients = sizes
-    kind = choice.strategy
+    strategy = choice.strategy
     group = choice.shard_group
-    units = len(model.units) + 1
-    ring = group_ring(group, place)
+    units = len(model.units) + 1  # with the root
+    ring = group_ring(group, layout)
     reduces = accumulate if sync == "every" else 1
-    found = [Collective("all_gather", "parameters, forward", accumulate * parameters, accumulate * units, ring)]
-    if kind.gathers_by_unit:
-        again = group_ring(choice.secondary, place) if choice.secondary else ring
+
+    collectives = [Collective("all_gather", "parameters, forward", accumulate * parameters, accumulate * units, ring)]
+    if strategy.gathers_by_unit:
+        backward_ring = group_ring(choice.secondary, layout) if choice.secondary else ring
         # The root stays gathered from its forward on.
         share = 1 - model.root.params / model.params if model.units else 1.0
         calls = accumulate * max(1, units - 1)
-        found.append(Collective("all_gather", "parameters, backward", accumulate * parameters * share, calls, again))
-    found.append(Collective("reduce_scatter", "gradients", reduces * gradients, reduces * units, ring))
-    if kind.grouped:
+        collectives.append(
+            Collective("all_gather", "parameters, backward", accumulate * parameters * share, calls, backward_ring)
+        )
+
+    collectives.append(Collective("reduce_scatter", "gradients", reduces * gradients, reduces * units, ring))
+    if strategy.grouped:
         # FSDP2 sums over replicas after each backward, MiCS once a step (its 2-hop gradient synchronisation).
-        sums = 1 if kind.name == "mics" else reduces
-        replicas = replica_ring(group, place)
-        found.append(Collective("all_reduce", "gradient shards", sums * gradients / group, sums * units, replicas))
-    return found
+        sums = 1 if strategy.name == "mics" else reduces
+        replicas = replica_ring(group, layout)
+        collectives.append(
+            Collective("all_reduce", "gradient shards", sums * gradients / group, sums * units, replicas)
+        )
+    return collectives
 
 
-def estimate_cost(one: Collective, links: Links, routing: str) -> Cost:
+def estimate_cost(collective: Collective, links: Links, routing: str) -> Cost:
     """Estimate the traffic and time of a collective.
 
     In a flat ring, 1 / `local` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
     within each.
     """
-    ring = one.ring
-    rounds = ROUNDS[one.op]
+    ring = collective.ring
+    rounds = ROUNDS[collective.op]
     if routing == "hierarchical" and ring.local > 1 and ring.nodes > 1:
-        intra = rounds * one.bytes * (ring.local - 1) / ring.local
-        inter = rounds * one.bytes * (ring.nodes - 1) / ring.size
+        intra = rounds * collective.bytes * (ring.local - 1) / ring.local
+        inter = rounds * collective.bytes * (ring.nodes - 1) / ring.size
         hops = (rounds * (ring.local - 1), rounds * (ring.nodes - 1))
-        in_s, out_s = _seconds(one, links, intra, inter * ring.local, hops)
+        in_s, out_s = _seconds(collective, links, intra, inter * ring.local, hops)
         return Cost(intra, inter, None if in_s is None or out_s is None else in_s + out_s, out_s or 0.0)
-    total = rounds * one.bytes * (ring.size - 1) / ring.size
+    total = rounds * collective.bytes * (ring.size - 1) / ring.size
     inter = total / ring.local if ring.nodes > 1 else 0.0
     intra = total - inter
     steps = rounds * (ring.size - 1)
     hops = (0, steps) if ring.nodes > 1 else (steps, 0)
-    in_s, out_s = _seconds(one, links, total if ring.local > 1 else 0.0, total if ring.nodes > 1 else 0.0, hops)
+    in_s, out_s = _seconds(collective, links, total if ring.local > 1 else 0.0, total if ring.nodes > 1 else 0.0, hops)
     seconds = None if in_s is None or out_s is None else max(in_s, out_s)
     return Cost(intra, inter, seconds, out_s if out_s is not None and seconds == out_s else 0.0)
 
 
 def _seconds(
-    one: Collective, links: Links, past_rank: float, past_node: float, hops: tuple[int, int]
+    collective: Collective, links: Links, past_rank: float, past_node: float, hops: tuple[int, int]
 ) -> tuple[float | None, float | None]:
     """Return (intra-node, inter-node) seconds. `past_node` is one group's bytes on the node's shared adapters."""
     inside: float | None = 0.0
     between: float | None = 0.0
     if past_rank:
-        inside = None if links.intra is None else past_rank / links.intra + one.calls * hops[0] * links.latency_intra_s
+        inside = (
+            None
+            if links.intra is None
+            else past_rank / links.intra + collective.calls * hops[0] * links.latency_intra_s
+        )
     if past_node:
-        shared = past_node * one.ring.side_by_side
-        between = None if links.inter is None else shared / links.inter + one.calls * hops[1] * links.latency_inter_s
+        shared = past_node * collective.ring.side_by_side
+        between = (
+            None if links.inter is None else shared / links.inter + collective.calls * hops[1] * links.latency_inter_s
+        )
     return inside, between
 
 
-def total_cost(found: Sequence[Collective], links: Links, routing: str) -> Cost:
+def total_cost(collectives: Sequence[Collective], links: Links, routing: str) -> Cost:
     """Return the cost of a whole step, with its collectives run in sequence."""
-    costs = [estimate_cost(one, links, routing) for one in found]
-    known = [one.seconds for one in costs if one.seconds is not None]
+    costs = [estimate_cost(collective, links, routing) for collective in collectives]
+    known_times_s = [cost.seconds for cost in costs if cost.seconds is not None]
     return Cost(
-        sum(one.intra for one in costs),
-        sum(one.inter for one in costs),
-        sum(known) if len(known) == len(costs) else None,
-        sum(one.inter_s for one in costs),
+        sum(cost.intra for cost in costs),
+        sum(cost.inter for cost in costs),
+        sum(known_times_s) if len(known_times_s) == len(costs) else None,
+        sum(cost.inter_s for cost in costs),
     )
 
 
-def to_json(one: Collective, links: Links, routing: str) -> dict[str, Any]:
-    spent = estimate_cost(one, links, routing)
+def to_json(collective: Collective, links: Links, routing: str) -> dict[str, Any]:
+    cost = estimate_cost(collective, links, routing)
     return {
-        "op": one.op,
-        "what": one.what,
-        "calls": one.calls,
-        "group": one.ring.size,
-        "wire_bytes": {"intra": round(spent.intra), "inter": round(spent.inter)},
-        "seconds": spent.seconds,
+        "op": collective.op,
+        "what": collective.what,
+        "calls": collective.calls,
+        "group": collective.ring.size,
+        "wire_bytes": {"intra": round(cost.intra), "inter": round(cost.inter)},
+        "seconds": cost.seconds,
     }

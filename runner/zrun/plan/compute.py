@@ -22,12 +22,13 @@ def step_flops(params: int, tokens: int, shape: Shape | None, checkpointing: str
     Each token costs 6 N, plus 12 x layers x heads x width x T for attention (PaLM, appendix B). Activation
     checkpointing adds a third.
     """
-    each = 6.0 * params
+    per_token = 6.0 * params
     if shape is not None:
-        attending = shape.layers - shape.deltanet_layers
-        each += 12.0 * attending * shape.heads * shape.width * shape.sequence
-        each += 12.0 * shape.deltanet_layers * shape.heads * shape.width * shape.width  # a state instead of T keys
-    return each * tokens * (4 / 3 if checkpointing == "full" else 1.0)
+        attention_layers = shape.layers - shape.deltanet_layers
+        per_token += 12.0 * attention_layers * shape.heads * shape.width * shape.sequence
+        # A DeltaNet layer reads a state instead of T keys.
+        per_token += 12.0 * shape.deltanet_layers * shape.heads * shape.width * shape.width
+    return per_token * tokens * (4 / 3 if checkpointing == "full" else 1.0)
 
 
 def compute_s(flops: float, speed: Speed) -> float | None:
@@ -36,11 +37,14 @@ def compute_s(flops: float, speed: Speed) -> float | None:
 
 def floor_s(compute: float | None, wire: float | None) -> float | None:
     """Return the step time with perfect overlap: the longer of the times that are known and nonzero."""
-    return max((one for one in (compute, wire) if one), default=None)
+    return max((seconds for seconds in (compute, wire) if seconds), default=None)
 
 
 def find_bottleneck(compute: float | None, wire: float | None, inter_s: float) -> str | None:
-    """Return the step's bottleneck (`compute`, `intra` or `inter`), or None if unknown."""
+    """Return the step's bottleneck (`compute`, `intra` or `inter`), or None if unknown.
+
+    `wire` is the time of all communication, and `inter_s` the part of it that is bound by the links between nodes.
+    """
     if wire is None or (not wire and compute is None):
         return None
     if compute is not None and compute >= wire:

@@ -1,7 +1,11 @@
 """Computes the optimal checkpoint interval and the effective training time ratio (ETTR).
 
-The formulas of Young and Daly assume exponentially distributed failures.
-See docs/reference/plan.md for the method and its sources.
+ETTR is the share of a job's time that goes into steps which are kept. Frequent checkpoints stall the training, and rare
+ones lose more work at a failure. In the formulas, t is the interval, d the stall of one checkpoint, M the mean time to
+failure (MTTF), and R the downtime after one.
+
+The formulas of Young and Daly assume exponentially distributed failures. See docs/reference/plan.md for the method and
+its sources.
 """
 
 import math
@@ -45,18 +49,19 @@ def daly_s(stall_s: float, mttf_s: float) -> float:
         return math.inf
     if stall_s >= 2 * mttf_s:
         return mttf_s
-    x = stall_s / (2 * mttf_s)
-    return math.sqrt(2 * stall_s * mttf_s) * (1 + math.sqrt(x) / 3 + x / 9) - stall_s
+    ratio = stall_s / (2 * mttf_s)
+    return math.sqrt(2 * stall_s * mttf_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - stall_s
 
 
 def ettr(interval_s: float, failure_model: FailureModel) -> float:
-    """t / (M e^(R/M) (e^((t+d)/M) - 1)): Daly's complete model, failures during restarts included."""
+    """Return t / (M e^(R/M) (e^((t+d)/M) - 1)), Daly's complete model, which includes failures during restarts."""
     mttf = failure_model.mttf_s
     stall = failure_model.stall_s
     if interval_s <= 0:
         return 0.0 if stall else math.exp(-failure_model.down_s / mttf)  # free saves can be continuous
     if math.isinf(mttf):
         return 1.0 if math.isinf(interval_s) else interval_s / (interval_s + stall)
+
     exponent = (failure_model.down_s + interval_s + stall) / mttf
     if exponent > 700:
         return 0.0  # exp() would overflow; such a job never completes an interval
@@ -88,10 +93,10 @@ def sensitivity(interval_s: float, failure_model: FailureModel) -> list[dict[str
     """Return the ETTR for a grid of detection and restart times."""
     return [
         {
-            "detection_s": seen,
-            "restart_s": back,
-            "ettr": ettr(interval_s, replace(failure_model, detection_s=seen, restart_s=back)),
+            "detection_s": detection_s,
+            "restart_s": restart_s,
+            "ettr": ettr(interval_s, replace(failure_model, detection_s=detection_s, restart_s=restart_s)),
         }
-        for seen in DETECTIONS_S
-        for back in RESTARTS_S
+        for detection_s in DETECTIONS_S
+        for restart_s in RESTARTS_S
     ]

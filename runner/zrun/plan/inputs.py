@@ -58,19 +58,22 @@ def resolve_inputs(
     """Fill in all defaults. Raises UsageError if a required value is missing or values conflict."""
     if plan.world is None:
         raise UsageError("the number of ranks is unknown", "give --world, or nodes and nproc_per_node in the job file")
-    made = parse_recipe(plan.recipe or "mixed")
-    shape = _shape(plan, made)
+
+    recipe = parse_recipe(plan.recipe or "mixed")
+    shape = _shape(plan, recipe)
     checkpointing = plan.checkpointing or "none"
-    place = build_layout(plan.world, plan.ranks_per_node or 8)
-    storage, rates = _storage(plan, measured, estimate_checkpoint(model, made, plan.world, Storage()).bytes)
-    saved = estimate_checkpoint(model, made, plan.world, storage)
-    failure_model, origins = _failure_model(plan, place, saved, measured)
-    origins |= rates
+    layout = build_layout(plan.world, plan.ranks_per_node or 8)
+
+    storage, storage_origins = _storage(plan, measured, estimate_checkpoint(model, recipe, plan.world, Storage()).bytes)
+    checkpoint_cost = estimate_checkpoint(model, recipe, plan.world, storage)
+    failure_model, origins = _failure_model(plan, layout, checkpoint_cost, measured)
+    origins |= storage_origins
+
     return PlanInputs(
         model,
         wraps,
-        made,
-        place,
+        recipe,
+        layout,
         plan.memory_bytes,
         _training_options(plan),
         counted or (estimate_activations(shape, checkpointing) if shape else None),
@@ -82,7 +85,7 @@ def resolve_inputs(
         Links(plan.intra, plan.inter, plan.latency_intra_s or 0.0, plan.latency_inter_s or 0.0),
         Speed(plan.flops, plan.mfu or 0.4),
         storage,
-        saved,
+        checkpoint_cost,
         failure_model,
         origins,
         configured_s,
@@ -91,15 +94,16 @@ def resolve_inputs(
 
 def _storage(plan: Plan, measured: RunHistory, state_bytes: float) -> tuple[Storage, dict[str, str]]:
     """Return the configured bandwidths, falling back to those measured in earlier saves."""
-    found = measured.rates(state_bytes)
-    if found is None:
+    rates = measured.rates(state_bytes)
+    if rates is None:
         return Storage(plan.storage, plan.staging), {}
+
     origins = {}
     if plan.storage is None:
-        origins["storage"] = f"{found.storage / 1e9:.3g} GB/s, median of {found.description} by this installation"
-    if plan.staging is None and found.staging is not None:
-        origins["staging"] = f"{found.staging / 1e9:.3g} GB/s per rank, from how long the same saves blocked training"
-    return Storage(plan.storage or found.storage, plan.staging or found.staging), origins
+        origins["storage"] = f"{rates.storage / 1e9:.3g} GB/s, median of {rates.description} by this installation"
+    if plan.staging is None and rates.staging is not None:
+        origins["staging"] = f"{rates.staging / 1e9:.3g} GB/s per rank, from how long the same saves blocked training"
+    return Storage(plan.storage or rates.storage, plan.staging or rates.staging), origins
 
 
 def _training_options(plan: Plan) -> TrainingOptions:
@@ -112,7 +116,7 @@ def _training_options(plan: Plan) -> TrainingOptions:
     )
 
 
-def _shape(plan: Plan, made: Recipe) -> Shape | None:
+def _shape(plan: Plan, recipe: Recipe) -> Shape | None:
     """Return the model's dimensions, or None if any is missing, in which case activations are not estimated."""
     if plan.layers is None or plan.hidden is None or plan.heads is None or plan.sequence is None:
         return None
@@ -123,12 +127,13 @@ def _shape(plan: Plan, made: Recipe) -> Shape | None:
         )
     if plan.head_width is None and plan.hidden % plan.heads:
         raise UsageError(f"hidden {plan.hidden} does not divide into {plan.heads} heads", "give --head-width")
+
     return Shape(
         plan.layers,
         plan.hidden,
         plan.heads,
         plan.sequence,
-        made.gather_bytes,
+        recipe.gather_bytes,
         plan.deltanet_layers or 0,
         plan.kv_heads or 0,
         plan.head_width or 0,
@@ -141,36 +146,44 @@ def _shape(plan: Plan, made: Recipe) -> Shape | None:
 
 
 def _failure_model(
-    plan: Plan, place: Layout, saved: CheckpointCost, measured: RunHistory
+    plan: Plan, layout: Layout, checkpoint_cost: CheckpointCost, measured: RunHistory
 ) -> tuple[FailureModel | None, dict[str, str]]:
-    here = f"median of {measured.incidents} incidents of this installation"
+    """Return the failure model, and the origin of each of its values that the user has not given."""
+    measured_origin = f"median of {measured.incidents} incidents of this installation"
     origins: dict[str, str] = {}
+
     detection = plan.detection_s
     if detection is None:
         detection = ASSUMED_DETECTION_S if measured.detection_s is None else measured.detection_s
-        origins["detection_s"] = "assumed" if measured.detection_s is None else here
+        origins["detection_s"] = "assumed" if measured.detection_s is None else measured_origin
+
     restart = plan.restart_s
     if restart is None:
         # The measured restarts loaded other checkpoints, so add the load time of this one.
-        restart = ASSUMED_RESTART_S if measured.restart_s is None else measured.restart_s + (saved.load_s or 0.0)
-        load = ", plus the time to load this checkpoint" if saved.load_s else ""
-        origins["restart_s"] = "assumed" if measured.restart_s is None else here + load
+        restart = (
+            ASSUMED_RESTART_S if measured.restart_s is None else measured.restart_s + (checkpoint_cost.load_s or 0.0)
+        )
+        load = ", plus the time to load this checkpoint" if checkpoint_cost.load_s else ""
+        origins["restart_s"] = "assumed" if measured.restart_s is None else measured_origin + load
+
     failures = plan.failures
     if failures is None:
         failures = PUBLISHED["rsc-1"]
         origins["failures"] = "published for RSC-1"
+
     stall = plan.stall_s
     if stall is None:
-        stall, origins["stall_s"] = _stall(saved)
+        stall, origins["stall_s"] = _stall(checkpoint_cost)
     if stall is None:
         return None, origins
-    lag = max(0.0, (saved.save_s or 0.0) - stall)
-    return FailureModel(place.nodes, failures, detection, restart, stall, lag), origins
+    lag = max(0.0, (checkpoint_cost.save_s or 0.0) - stall)
+    return FailureModel(layout.nodes, failures, detection, restart, stall, lag), origins
 
 
-def _stall(saved: CheckpointCost) -> tuple[float | None, str]:
-    if saved.staging_s is not None:
-        return saved.staging_s, "copy to host memory at the staging rate; the rest is in the background"
-    if saved.save_s is not None:
-        return saved.save_s, "the whole save, because no staging rate is given"
+def _stall(checkpoint_cost: CheckpointCost) -> tuple[float | None, str]:
+    """Return for how long a checkpoint pauses the training, and how that was derived."""
+    if checkpoint_cost.staging_s is not None:
+        return checkpoint_cost.staging_s, "copy to host memory at the staging rate; the rest is in the background"
+    if checkpoint_cost.save_s is not None:
+        return checkpoint_cost.save_s, "the whole save, because no staging rate is given"
     return None, "not known: give --storage, --staging or --stall"

@@ -15,49 +15,53 @@ _MIN_ETTR_GAIN: Final = 0.01
 """The minimum ETTR gain for which another checkpoint interval is suggested."""
 
 
-def find_row(found: Mapping[str, Any], strategy: str | None, shard_group: int | None = None) -> dict[str, Any] | None:
+def find_row(plan: Mapping[str, Any], strategy: str | None, shard_group: int | None = None) -> dict[str, Any] | None:
     """Return the strategy's row for `shard_group`, or else its row with the lowest peak memory."""
-    rows: list[dict[str, Any]] = [one for one in found["choices"] if one["strategy"] == strategy]
-    meant = [one for one in rows if one["shard_group"] == shard_group]
-    return min(meant or rows, key=lambda one: int(one["peak_bytes"]), default=None)
+    rows: list[dict[str, Any]] = [row for row in plan["choices"] if row["strategy"] == strategy]
+    rows_of_group = [row for row in rows if row["shard_group"] == shard_group]
+    return min(rows_of_group or rows, key=lambda row: int(row["peak_bytes"]), default=None)
 
 
-def check_launch(found: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
+def check_launch(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
     """Return the launch warnings. `used` is the row of the job's strategy, or None if that is unknown."""
-    return [*_check_memory(found, used), *_check_interval(found)]
+    return [*_check_memory(plan, used), *_check_interval(plan)]
 
 
-def _check_memory(found: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
-    if found["memory_bytes"] is None:
+def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
+    if plan["memory_bytes"] is None:
         return []
-    capacity = f"{format_gb(found['memory_bytes'])} GB per rank"
-    best = (found["best"] or {}).get("label")
+
+    capacity = f"{format_gb(plan['memory_bytes'])} GB per rank"
+    best = (plan["best"] or {}).get("label")
     advice = f"; {best} would fit" if best else "; no other strategy fits either"
     if used is not None:
         need = f"{used['label']} needs {format_gb(used['peak_bytes'])} GB of {capacity}"
         if used["fits"] == "no":
             return [f"it will run out of memory: {need}{advice}"]
         return [f"memory will be tight: {need}, which leaves too little for fragmentation"] * (used["fits"] == "barely")
-    least = min(found["choices"], key=lambda one: int(one["peak_bytes"]))
-    if least["fits"] == "no":
-        need = f"{least['label']}, the smallest, needs {format_gb(least['peak_bytes'])} GB"
+
+    smallest = min(plan["choices"], key=lambda row: int(row["peak_bytes"]))
+    if smallest["fits"] == "no":
+        need = f"{smallest['label']}, the smallest, needs {format_gb(smallest['peak_bytes'])} GB"
         return [f"no strategy fits this model into {capacity}: {need}"]
-    whole = find_row(found, "ddp")
-    if whole is not None and whole["fits"] == "no" and any(one["fits"] == "yes" for one in found["choices"]):
+
+    ddp = find_row(plan, "ddp")
+    if ddp is not None and ddp["fits"] == "no" and any(row["fits"] == "yes" for row in plan["choices"]):
         return [
             (
-                f"this model fits only if it is sharded: ddp needs {format_gb(whole['peak_bytes'])} GB of "
+                f"this model fits only if it is sharded: ddp needs {format_gb(ddp['peak_bytes'])} GB of "
                 f"{capacity}{advice}"
             )
         ]
     return []
 
 
-def _check_interval(found: Mapping[str, Any]) -> list[str]:
-    ettr = found["ettr"]
-    saving = found["checkpoint"]
+def _check_interval(plan: Mapping[str, Any]) -> list[str]:
+    ettr = plan["ettr"]
+    saving = plan["checkpoint"]
     if not ettr or not ettr["configured"]:
         return []
+
     every_s = ettr["configured"]["interval_s"]
     expected = ettr["configured"]["expected"]
     every = f"every {format_duration(every_s)}"
@@ -69,16 +73,17 @@ def _check_interval(found: Mapping[str, Any]) -> list[str]:
     return []
 
 
-def compare_with_plan(found: Mapping[str, Any] | None, measured: Mapping[str, Any]) -> dict[str, Any]:
+def compare_with_plan(plan: Mapping[str, Any] | None, measured: Mapping[str, Any]) -> dict[str, Any]:
     """Compare planned and measured peak bytes per rank and step time. Planned values are None without a plan."""
-    row = find_row(found, measured.get("strategy"), measured.get("shard_group")) if found else None
+    row = find_row(plan, measured.get("strategy"), measured.get("shard_group")) if plan else None
     remarks = []
     if measured.get("memory") == "process":
         remarks.append("measured: process memory above the Python and torch baseline, including libraries loaded later")
     if row is None:
-        remarks.append("no plan to compare with" if not found else "the plan has no row for this job's strategy")
+        remarks.append("no plan to compare with" if not plan else "the plan has no row for this job's strategy")
     elif row["peak"]["activations"] is None:
         remarks.append("the plan does not count activations")
+
     return {
         "attempt": measured.get("attempt"),
         "steps": measured["steps"],
@@ -90,10 +95,10 @@ def compare_with_plan(found: Mapping[str, Any] | None, measured: Mapping[str, An
     }
 
 
-def format_comparison(one: Mapping[str, Any]) -> list[str]:
+def format_comparison(comparison: Mapping[str, Any]) -> list[str]:
     """Format the comparison for `zrun describe`."""
-    peak = one["peak_bytes"]
-    step = one["step_s"]
+    peak = comparison["peak_bytes"]
+    step = comparison["step_s"]
     planned = "" if peak["planned"] is None else f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
     if peak["planned"] is not None and peak["measured"] > _MAX_COMPARABLE_RATIO * peak["planned"]:
         planned = ""
@@ -101,15 +106,15 @@ def format_comparison(one: Mapping[str, Any]) -> list[str]:
         "" if step["planned_floor"] is None else f", planned at least {format_short_duration(step['planned_floor'])}"
     )
     return [
-        f"strategy {one['choice'] or 'unknown'}, attempt {one['attempt']}",
-        f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {one['rank']}){planned}",
+        f"strategy {comparison['choice'] or 'unknown'}, attempt {comparison['attempt']}",
+        f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {comparison['rank']}){planned}",
         f"step: {format_short_duration(step['measured'])}{floor}",
-        *one["remarks"],
+        *comparison["remarks"],
     ]
 
 
 def _format_deviation(peak: Mapping[str, Any]) -> str:
     if not peak["planned"] or not peak["measured"]:
         return ""
-    off = peak["measured"] / peak["planned"] - 1
-    return f" ({abs(off):.0%} {'more' if off > 0 else 'less'})"
+    deviation = peak["measured"] / peak["planned"] - 1
+    return f" ({abs(deviation):.0%} {'more' if deviation > 0 else 'less'})"

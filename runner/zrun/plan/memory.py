@@ -1,5 +1,9 @@
 """Estimates the persistent and peak memory of one rank, and whether it fits on the device.
 
+The persistent part is the rank's share of the parameters, gradients and optimizer state. A step adds activations,
+communication buffers and, under FSDP, the gathered *units*, which are the modules that it wraps. A strategy's flags
+`parameters`, `gradients` and `optimizer` say which state it shards.
+
 See docs/reference/plan.md for the method and its sources.
 """
 
@@ -53,7 +57,9 @@ class PeakMemory:
     gathered: float
     """Gathered parameters: the current unit, the prefetched unit and the root, or else the whole model."""
     unit_gradients: float
+    """The gradients of the current unit and the root, before they are sharded."""
     temporaries: float
+    """The buffers in which gradients are reduced."""
     activations: float | None
     working: float
     """The activation gradients of the current layer."""
@@ -85,14 +91,14 @@ class PeakMemory:
 def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> PersistentMemory:
     """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5). hpZ adds a second copy."""
     group = choice.shard_group
-    kind = choice.strategy
-    parameters = model.params * recipe.parameter_bytes / (group if kind.parameters else 1)
+    strategy = choice.strategy
+    parameters = model.params * recipe.parameter_bytes / (group if strategy.parameters else 1)
     if choice.secondary:
         parameters += model.params * recipe.gather_bytes / choice.secondary
     return PersistentMemory(
         parameters,
-        model.trainable * recipe.gradient_bytes / (group if kind.gradients else 1),
-        model.trainable * recipe.optimizer_bytes / (group if kind.optimizer else 1),
+        model.trainable * recipe.gradient_bytes / (group if strategy.gradients else 1),
+        model.trainable * recipe.optimizer_bytes / (group if strategy.optimizer else 1),
     )
 
 
@@ -134,10 +140,10 @@ def _transients(choice: Choice, model: Model, recipe: Recipe, options: TrainingO
     embedding and the head, stays gathered from the forward pass on. If the units are unknown, only the terms that do
     not depend on them are counted.
     """
-    kind = choice.strategy
-    if not kind.gradients:
+    strategy = choice.strategy
+    if not strategy.gradients:
         return 0.0, 0.0, model.trainable * recipe.gradient_bytes if options.ddp_buckets == "copy" else 0.0
-    if not kind.parameters:
+    if not strategy.parameters:
         return 0.0, 0.0, 2.0 * min(BUCKET_ELEMENTS, model.trainable) * recipe.reduce_bytes
     root = model.root if model.units else Unit(0, 0)
     root_gradients = root.trainable * recipe.gather_bytes
@@ -147,7 +153,7 @@ def _transients(choice: Choice, model: Model, recipe: Recipe, options: TrainingO
         for before, one in zip((Unit(0, 0), *model.units), model.units, strict=False)
     ]
     gathered, gradient = max(pairs, key=sum, default=(0.0, 0.0))
-    if not kind.gathers_by_unit:
+    if not strategy.gathers_by_unit:
         return model.params * recipe.gather_bytes, gradient + root_gradients, sent
     return gathered + root.params * recipe.gather_bytes, gradient + root_gradients, sent
 
@@ -171,4 +177,5 @@ def largest_micro_batch(
     bound = 1
     while not is_too_large(bound) and bound < 1 << 62:  # limited in case the model saves no activations
         bound *= 2
+    # The range starts at 1, so the index of the first size that is too large is the last size that fits.
     return bisect_left(range(1, bound), True, key=is_too_large)

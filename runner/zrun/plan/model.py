@@ -33,8 +33,8 @@ class Model:
     @property
     def root(self) -> Unit:
         return Unit(
-            self.params - sum(one.params for one in self.units),
-            self.trainable - sum(one.trainable for one in self.units),
+            self.params - sum(unit.params for unit in self.units),
+            self.trainable - sum(unit.trainable for unit in self.units),
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -42,7 +42,7 @@ class Model:
             "params": self.params,
             "trainable": self.trainable,
             "units": len(self.units),
-            "largest_unit": max((one.params for one in self.units), default=None),
+            "largest_unit": max((unit.params for unit in self.units), default=None),
             "root_params": self.root.params,
             "source": self.source,
         }
@@ -54,15 +54,16 @@ def build_model(params: int, frozen: int, units: Sequence[int], source: str) -> 
         raise UsageError(
             f"{frozen:,} frozen parameters exceed the total of {params:,}", "--frozen must not exceed --params"
         )
-    if any(one < 1 for one in units):
+    if any(size < 1 for size in units):
         raise UsageError("a wrap unit must hold at least one parameter")
     if sum(units) > params:
         raise UsageError(
             f"the wrap units hold {sum(units):,} parameters, but the model has only {params:,}",
             "make --wrap smaller or --params larger; the remaining parameters form the root unit",
         )
-    learn = (params - frozen) / params
-    return Model(params, params - frozen, tuple(Unit(one, round(one * learn)) for one in units), source)
+
+    trainable_share = (params - frozen) / params
+    return Model(params, params - frozen, tuple(Unit(size, round(size * trainable_share)) for size in units), source)
 
 
 def even_units(params: int, layers: int, outside: int) -> list[int]:
@@ -81,47 +82,52 @@ class Wrap:
 def parse_wrap(text: str) -> Wrap:
     """Parse text such as `16x(3x420M,430M)`, which has 64 units in 16 groups. Raises UsageError if it is invalid."""
     tokens: list[tuple[str, str, str]] = []
-    at = 0
-    while at < len(text):
-        found = _TOKEN.match(text, at)
-        if found is None:
+    position = 0
+    while position < len(text):
+        match = _TOKEN.match(text, position)
+        if match is None:
             raise _syntax_error(text)
-        tokens.append((found[1] or "", found[2] or "", found[3] or ""))
-        at = found.end()
-    read, rest = _parse_sequence(text, tokens, 0, depth=0)
-    if rest != len(tokens) or not read.units:
+        tokens.append((match[1] or "", match[2] or "", match[3] or ""))
+        position = match.end()
+
+    wrap, end = _parse_sequence(text, tokens, 0, depth=0)
+    if end != len(tokens) or not wrap.units:
         raise _syntax_error(text)
-    return read
+    return wrap
 
 
-def _parse_sequence(text: str, tokens: list[tuple[str, str, str]], at: int, depth: int) -> tuple[Wrap, int]:
+def _parse_sequence(text: str, tokens: list[tuple[str, str, str]], position: int, depth: int) -> tuple[Wrap, int]:
     """Parse terms separated by commas or plus signs, up to `)` or the end."""
-    read, at = _parse_term(text, tokens, at, depth)
-    while at < len(tokens) and tokens[at][2] in {",", "+"}:
-        more, at = _parse_term(text, tokens, at + 1, depth)
-        read = Wrap(read.units + more.units, read.groups + more.groups)
-    if len(read.units) > _MAX_UNITS:
+    wrap, position = _parse_term(text, tokens, position, depth)
+    while position < len(tokens) and tokens[position][2] in {",", "+"}:
+        term, position = _parse_term(text, tokens, position + 1, depth)
+        wrap = Wrap(wrap.units + term.units, wrap.groups + term.groups)
+    if len(wrap.units) > _MAX_UNITS:
         raise UsageError(f"--wrap: more than {_MAX_UNITS:,} units")
-    return read, at
+    return wrap, position
 
 
-def _parse_term(text: str, tokens: list[tuple[str, str, str]], at: int, depth: int) -> tuple[Wrap, int]:
-    if at >= len(tokens) or depth > _MAX_DEPTH:
+def _parse_term(text: str, tokens: list[tuple[str, str, str]], position: int, depth: int) -> tuple[Wrap, int]:
+    """Parse a repeated term, a size or a list in parentheses. Return it with the position of the next token."""
+    if position >= len(tokens) or depth > _MAX_DEPTH:
         raise _syntax_error(text)
-    times, size, sign = tokens[at]
+
+    times, size, sign = tokens[position]
     if times:
-        inner, at = _parse_term(text, tokens, at + 1, depth + 1)
+        inner, position = _parse_term(text, tokens, position + 1, depth + 1)
         if len(inner.units) * int(times) > _MAX_UNITS:
             raise UsageError(f"--wrap: more than {_MAX_UNITS:,} units")
-        return Wrap(inner.units * int(times), inner.groups * int(times)), at
+        return Wrap(inner.units * int(times), inner.groups * int(times)), position
+
     if size:
         scale = size[-1] if size[-1].isalpha() else ""
         value = round(float(size.removesuffix(scale)) * _SCALE[scale])
-        return Wrap((value,), (value,)), at + 1
+        return Wrap((value,), (value,)), position + 1
+
     if sign == "(":
-        inner, at = _parse_sequence(text, tokens, at + 1, depth + 1)
-        if at < len(tokens) and tokens[at][2] == ")":
-            return Wrap(inner.units, (sum(inner.units),)), at + 1
+        inner, position = _parse_sequence(text, tokens, position + 1, depth + 1)
+        if position < len(tokens) and tokens[position][2] == ")":
+            return Wrap(inner.units, (sum(inner.units),)), position + 1
     raise _syntax_error(text)
 
 

@@ -20,6 +20,7 @@ _MODEL_PREFIX: Final = "model/"
 """The prefix of model tensor names in a checkpoint and in its exports."""
 _INDEX: Final = ".safetensors.index.json"
 _NUMBERED: Final = re.compile(r"^(.*?\.(\d+))\.")
+"""Matches a tensor's name up to its first number, such as `model.layers.0`, and captures that number too."""
 _INTEGER_DTYPES: Final = {"I64", "I32", "I16", "I8", "U64", "U32", "U16", "U8", "BOOL"}
 
 
@@ -37,6 +38,7 @@ def from_path(path: Path) -> StoredModel:
     try:
         if checkpoint := _checkpoint(path if path.is_dir() else path.parent):
             return checkpoint
+
         if path.is_dir():
             indexes = sorted(path.glob(f"*{_INDEX}"))
             files = sorted(path.glob("*.safetensors"))
@@ -45,6 +47,7 @@ def from_path(path: Path) -> StoredModel:
                     f"{path} holds no safetensors file", "give --params, or a folder or file with the weights"
                 )
             return _from_index(indexes[0]) if indexes else _count_parameters(_read_headers(files), str(path))
+
         if path.name.endswith(_INDEX):
             return _from_index(path)
         return _count_parameters(_read_headers([path]), str(path))
@@ -62,25 +65,30 @@ def _checkpoint(folder: Path) -> StoredModel | None:
         return None
 
 
-def _from_manifest(found: manifest.Manifest, folder: StoragePath) -> StoredModel | None:
-    tensors = {name: (one.dtype, one.shape) for name, one in found.tensors.items() if name.startswith(_MODEL_PREFIX)}
+def _from_manifest(contents: manifest.Manifest, folder: StoragePath) -> StoredModel | None:
+    tensors = {
+        name: (tensor.dtype, tensor.shape)
+        for name, tensor in contents.tensors.items()
+        if name.startswith(_MODEL_PREFIX)
+    }
     return _count_parameters(tensors, str(folder)) if tensors else None
 
 
 def _from_index(path: Path) -> StoredModel:
     """Read the indexed files, or else `total_parameters`. The byte size gives no count, because dtypes vary."""
     try:
-        value = json.loads(path.read_text())
-        names = sorted(set(value["weight_map"].values()))
-        total = value.get("metadata", {}).get("total_parameters")
+        index = json.loads(path.read_text())
+        names = sorted(set(index["weight_map"].values()))
+        total = index.get("metadata", {}).get("total_parameters")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise UsageError(f"{path} is not a safetensors index: {error}") from error
+
     files = [path.parent / str(name) for name in names]
-    if all(one.is_file() for one in files):
+    if all(file.is_file() for file in files):
         return _count_parameters(_read_headers(files), str(path))
     if isinstance(total, int) and total > 0:
         return StoredModel(total, (), str(path))
-    missing = next(one.name for one in files if not one.is_file())
+    missing = next(file.name for file in files if not file.is_file())
     raise UsageError(
         f"{path} refers to the missing file {missing} and has no total_parameters",
         "the parameter count cannot be derived from the size in bytes: download the files, or give --params",
@@ -89,29 +97,33 @@ def _from_index(path: Path) -> StoredModel:
 
 def _read_headers(files: Sequence[Path]) -> dict[str, tuple[str, list[int]]]:
     """Return the (dtype, shape) of every tensor by name."""
-    found: dict[str, tuple[str, list[int]]] = {}
+    tensors: dict[str, tuple[str, list[int]]] = {}
     for path in files:
         try:
-            found |= {name: (entry.dtype, entry.shape) for name, entry in parse_header(path).tensors.items()}
+            tensors |= {name: (entry.dtype, entry.shape) for name, entry in parse_header(path).tensors.items()}
         except CheckpointError as error:
             raise UsageError(
                 f"{path} is not a safetensors file", "--model takes MODULE:CALLABLE or a safetensors path"
             ) from error
-    return found
+    return tensors
 
 
 def _count_parameters(tensors: Mapping[str, tuple[str, list[int]]], source: str) -> StoredModel:
     """Count the parameters, excluding any optimizer state that `zrun ckpt export` stored with them."""
     if any(name.startswith(_MODEL_PREFIX) for name in tensors):
         tensors = {
-            name.removeprefix(_MODEL_PREFIX): one for name, one in tensors.items() if name.startswith(_MODEL_PREFIX)
+            name.removeprefix(_MODEL_PREFIX): tensor
+            for name, tensor in tensors.items()
+            if name.startswith(_MODEL_PREFIX)
         }
+
     sizes = {name: math.prod(shape) for name, (dtype, shape) in tensors.items() if dtype not in _INTEGER_DTYPES}
     by_unit: dict[tuple[str, int], int] = {}
     for name, size in sizes.items():
-        if found := _NUMBERED.match(name):
-            key = (found[1].removesuffix(found[2]), int(found[2]))
+        if match := _NUMBERED.match(name):
+            key = (match[1].removesuffix(match[2]), int(match[2]))
             by_unit[key] = by_unit.get(key, 0) + size
+
     if not sizes or not sum(sizes.values()):
         raise UsageError(f"{source} holds no parameters")
     return StoredModel(sum(sizes.values()), tuple(by_unit[key] for key in sorted(by_unit)), source)
@@ -120,10 +132,15 @@ def _count_parameters(tensors: Mapping[str, tuple[str, list[int]]], source: str)
 def from_latest_checkpoint(directory: StoragePath) -> StoredModel | None:
     """Read the newest complete checkpoint in `directory`. Return None if there is none or its store is unreachable."""
     try:
-        found = manifest.scan(directory)
+        checkpoints = manifest.scan(directory)
     except StoreError:
-        found = []
-    for one in found:
-        if one.state == "complete" and one.manifest is not None and (model := _from_manifest(one.manifest, one.path)):
+        checkpoints = []
+
+    for checkpoint in checkpoints:
+        if (
+            checkpoint.state == "complete"
+            and checkpoint.manifest is not None
+            and (model := _from_manifest(checkpoint.manifest, checkpoint.path))
+        ):
             return model
     return None

@@ -22,8 +22,8 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 def import_callable(reference: str) -> Callable[..., Any]:
     """Import and return the callable named by MODULE:CALLABLE."""
     module, _, name = reference.partition(":")
-    made: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
-    return made
+    function: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
+    return function
 
 
 def find_module_lists(model: nn.Module, *, outermost: bool) -> list[nn.ModuleList]:
@@ -41,23 +41,23 @@ def find_module_lists(model: nn.Module, *, outermost: bool) -> list[nn.ModuleLis
 
 def find_units(model: nn.Module, *, outermost: bool) -> list[nn.Module]:
     """Return the modules to wrap, in model order."""
-    return [child for one in find_module_lists(model, outermost=outermost) for child in one.children()]
+    return [child for module_list in find_module_lists(model, outermost=outermost) for child in module_list.children()]
 
 
 def count_parameters(parts: list[nn.Module]) -> list[list[int]]:
     """Return [total, trainable] parameter counts per module. A tied parameter counts at its first use."""
     seen: set[int] = set()
-    found = []
+    counts = []
     for part in parts:
         fresh = [one for one in part.parameters() if id(one) not in seen]
         seen |= {id(one) for one in fresh}
-        found.append([sum(one.numel() for one in fresh), sum(one.numel() for one in fresh if one.requires_grad)])
-    return found
+        counts.append([sum(one.numel() for one in fresh), sum(one.numel() for one in fresh if one.requires_grad)])
+    return counts
 
 
 def count_activation_bytes(model: nn.Module, loss: Callable[..., Tensor], micro_batch: int) -> int:
     """Return the bytes saved for backward, excluding parameters and buffers and counting each storage once."""
-    own = {storage_id(one) for one in (*model.parameters(), *model.buffers())}
+    model_storages = {storage_id(tensor) for tensor in (*model.parameters(), *model.buffers())}
     saved: dict[int, Tensor] = {}
 
     def pack(tensor: Tensor) -> Tensor:
@@ -66,7 +66,7 @@ def count_activation_bytes(model: nn.Module, loss: Callable[..., Tensor], micro_
 
     with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
         loss(model, micro_batch)
-    return sum(one.untyped_storage().nbytes() for address, one in saved.items() if address not in own)
+    return sum(tensor.untyped_storage().nbytes() for address, tensor in saved.items() if address not in model_storages)
 
 
 def storage_id(tensor: Tensor) -> int:
@@ -81,17 +81,18 @@ def probe_model(model_reference: str, loss_reference: str) -> dict[str, Any]:
         "superblock": count_parameters(find_units(model, outermost=True)),
         "layer": count_parameters(find_units(model, outermost=False)),
     }
-    found: dict[str, Any] = {
+    description: dict[str, Any] = {
         "whole": count_parameters([model])[0],
-        "wraps": {name: one for name, one in wraps.items() if one},
+        "wraps": {name: units for name, units in wraps.items() if units},
     }
+
     if loss_reference:
         loss = import_callable(loss_reference)
         with FakeTensorMode():
             model = create_model(model_reference)
             one, two = count_activation_bytes(model, loss, 1), count_activation_bytes(model, loss, 2)
-        found["activations"] = {"per_sample": two - one, "fixed": max(0, 2 * one - two)}
-    return found
+        description["activations"] = {"per_sample": two - one, "fixed": max(0, 2 * one - two)}
+    return description
 
 
 def create_model(reference: str) -> nn.Module:

@@ -40,27 +40,30 @@ class ModelContext:
     within_s: float = subprocesses.TIMEOUT_S
 
 
-def resolve_model_size(plan: Plan, place: ModelContext) -> ModelSize:
+def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
     """Return the model's size from the first available source. Raises UsageError if none is usable."""
     if plan.model is not None and plan.params is not None:
         raise UsageError("params and model both specify the model size", "give one of the two")
     if plan.loss is not None and not _is_callable(plan.model):
         raise UsageError("--loss needs a model to run", "give --model MODULE:CALLABLE too")
+
     if _is_callable(plan.model):
-        return _from_probe(plan, place)
+        return _from_probe(plan, context)
     if plan.model is not None:
-        found = model_files.from_path(Path(place.workdir, plan.model))
-        return _from_counts(plan, found.params, found.units, found.source)
+        stored_model = model_files.from_path(Path(context.workdir, plan.model))
+        return _from_counts(plan, stored_model.params, stored_model.units, stored_model.source)
     if plan.params is not None:
         return _from_counts(plan, plan.params, (), "params")
-    for directory in place.checkpoints:
+
+    for directory in context.checkpoints:
         if earlier := model_files.from_latest_checkpoint(directory):
             return _from_counts(plan, earlier.params, earlier.units, earlier.source)
-    for one in place.measured:
-        if isinstance(params := one.get("params"), int):
-            learn = one.get("trainable") if plan.frozen is None else None
-            frozen = plan.frozen if not isinstance(learn, int) else params - learn
-            return _from_counts(replace(plan, frozen=frozen), params, (), f"recorded by run {one.get('run')}")
+    for measurement in context.measured:
+        if isinstance(params := measurement.get("params"), int):
+            trainable = measurement.get("trainable") if plan.frozen is None else None
+            frozen = plan.frozen if not isinstance(trainable, int) else params - trainable
+            return _from_counts(replace(plan, frozen=frozen), params, (), f"recorded by run {measurement.get('run')}")
+
     raise UsageError(
         "the model's size is not known",
         "give --params 27B, --model MODULE:CALLABLE, --model PATH of safetensors, or a plan block in the job file; a "
@@ -73,50 +76,55 @@ def _is_callable(model: str | None) -> bool:
 
 
 def _from_counts(plan: Plan, params: int, units: tuple[int, ...], source: str) -> ModelSize:
+    """Divide the parameters into units: those of `--wrap`, or else `units`, or else one for each layer."""
     frozen = plan.frozen or 0
     if plan.wrap is not None:
         if plan.wrap in {"layer", "superblock"}:
             raise UsageError(
                 f"--wrap {plan.wrap} needs --model MODULE:CALLABLE", "or write the sizes: 64x400M, or 16x(3x420M,430M)"
             )
-        read = parse_wrap(plan.wrap)
-        model = build_model(params, frozen, read.units, source)
-        if read.groups == read.units:
-            return ModelSize(model, {f"{len(read.units)} units": model})
-        groups = build_model(params, frozen, read.groups, source)
-        return ModelSize(model, {f"{len(read.units)} units": model, f"{len(read.groups)} groups": groups})
+        wrap = parse_wrap(plan.wrap)
+        model = build_model(params, frozen, wrap.units, source)
+        if wrap.groups == wrap.units:
+            return ModelSize(model, {f"{len(wrap.units)} units": model})
+        groups = build_model(params, frozen, wrap.groups, source)
+        return ModelSize(model, {f"{len(wrap.units)} units": model, f"{len(wrap.groups)} groups": groups})
+
     if not units and plan.layers is not None:
         units = tuple(even_units(params, plan.layers, min(params // 2, (plan.vocabulary or 0) * (plan.hidden or 0))))
     model = build_model(params, frozen, units, source)
     return ModelSize(model, {f"{len(units)} units": model} if units else {})
 
 
-def _from_probe(plan: Plan, place: ModelContext) -> ModelSize:
-    found = subprocesses.run(
-        [place.python, str(subprocesses.HERE / "model_probe.py"), str(plan.model), plan.loss or ""],
-        place.workdir,
-        place.env,
+def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
+    """Have model_probe.py build the model in the job's interpreter, and choose among the wraps that it finds."""
+    probe = subprocesses.run(
+        [context.python, str(subprocesses.HERE / "model_probe.py"), str(plan.model), plan.loss or ""],
+        context.workdir,
+        context.env,
         f"building {plan.model} on the meta device",
-        f"it is imported in {place.workdir} with {place.python} and called without arguments; it must return a "
+        f"it is imported in {context.workdir} with {context.python} and called without arguments; it must return a "
         "torch.nn.Module"
         + ("; --loss is called with the model and a number of samples, and returns the loss" if plan.loss else ""),
-        place.within_s,
+        context.within_s,
     )
-    wraps = {name: _model(found["whole"], units, str(plan.model)) for name, units in found["wraps"].items()}
-    counted = found.get("activations")
+
+    wraps = {name: _model(probe["whole"], units, str(plan.model)) for name, units in probe["wraps"].items()}
+    counted = probe.get("activations")
     activations = None
     if counted:
-        layers = max((len(one.units) for one in wraps.values()), default=1)
+        layers = max((len(model.units) for model in wraps.values()), default=1)
         activations = Activations(counted["per_sample"], counted["per_sample"] / layers, counted["fixed"], "counted")
+
     if plan.wrap is not None and plan.wrap not in wraps:
         raise UsageError(
             f"--wrap {plan.wrap}: {plan.model} has {', '.join(wraps) or 'no list of layers (torch.nn.ModuleList)'}",
             "leave --wrap out, or give --params and the sizes",
         )
-    whole = _model(found["whole"], [], str(plan.model))
+    whole = _model(probe["whole"], [], str(plan.model))
     chosen = wraps.get(plan.wrap or "layer") or next(iter(wraps.values()), whole)
     return ModelSize(chosen, wraps, activations)
 
 
 def _model(whole: list[int], units: list[list[int]], source: str) -> Model:
-    return Model(whole[0], whole[1], tuple(Unit(*one) for one in units), source)
+    return Model(whole[0], whole[1], tuple(Unit(*counts) for counts in units), source)

@@ -44,17 +44,18 @@ class RunHistory:
 
     def rates(self, state_bytes: float) -> Rates | None:
         """Estimate bandwidths from the largest saves. Return None if they are too few or too small for this state."""
-        largest = max((one.bytes for one in self.saves), default=0)
+        largest = max((save.bytes for save in self.saves), default=0)
         if largest * _MAX_EXTRAPOLATION < state_bytes:
             return None
-        alike = [one for one in self.saves if one.bytes * 2 >= largest and one.seconds > 0]
-        if len(alike) < _MIN_SAMPLES:
+        large_saves = [save for save in self.saves if save.bytes * 2 >= largest and save.seconds > 0]
+        if len(large_saves) < _MIN_SAMPLES:
             return None
-        copied = [one.bytes / one.ranks / one.blocked_s for one in alike if one.blocked_s > 0]
+
+        staging_rates = [save.bytes / save.ranks / save.blocked_s for save in large_saves if save.blocked_s > 0]
         return Rates(
-            median(one.bytes / one.seconds for one in alike),
-            median(copied) if len(copied) >= _MIN_SAMPLES else None,
-            f"{len(alike)} saves of up to {largest / 1e9:.3g} GB",
+            median(save.bytes / save.seconds for save in large_saves),
+            median(staging_rates) if len(staging_rates) >= _MIN_SAMPLES else None,
+            f"{len(large_saves)} saves of up to {largest / 1e9:.3g} GB",
         )
 
 
@@ -75,13 +76,14 @@ def read_run_history(verdicts: Iterable[Path]) -> RunHistory:
 def _saves(verdict: dict[str, Any]) -> Iterable[Save]:
     first_steps = verdict.get("measured")
     world = first_steps.get("world") if isinstance(first_steps, dict) else None
-    for one in _get_records(verdict, "checkpoints"):
-        if one.get("tier") == "disk" and one.get("bytes") and one.get("seconds"):
+    for checkpoint in _get_records(verdict, "checkpoints"):
+        if checkpoint.get("tier") == "disk" and checkpoint.get("bytes") and checkpoint.get("seconds"):
             ranks = world if isinstance(world, int) and world > 0 else 0
-            blocked_s = float(one.get("blocked_s") or 0.0) if ranks else 0.0
-            yield Save(int(one["bytes"]), float(one["seconds"]), blocked_s, ranks or 1)
+            # Without the number of ranks, the pause says nothing about one rank's rate.
+            blocked_s = float(checkpoint.get("blocked_s") or 0.0) if ranks else 0.0
+            yield Save(int(checkpoint["bytes"]), float(checkpoint["seconds"]), blocked_s, ranks or 1)
 
 
 def _get_records(verdict: dict[str, Any], name: str) -> list[dict[str, Any]]:
     value = verdict.get(name)
-    return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
+    return [record for record in value if isinstance(record, dict)] if isinstance(value, list) else []

@@ -35,11 +35,11 @@ class Recipe:
     @property
     def optimizer_bytes(self) -> float:
         """Master weights and moments."""
-        return ITEM_BYTES[self.master] + sum(ITEM_BYTES[one] for one in self.moments)
+        return ITEM_BYTES[self.master] + sum(ITEM_BYTES[dtype] for dtype in self.moments)
 
     @property
     def widest_moment_bytes(self) -> float:
-        return max((ITEM_BYTES[one] for one in self.moments), default=0.0)
+        return max((ITEM_BYTES[dtype] for dtype in self.moments), default=0.0)
 
     @property
     def gather_bytes(self) -> float:
@@ -50,17 +50,21 @@ class Recipe:
         return ITEM_BYTES[self.reduce]
 
     def to_json(self) -> dict[str, Any]:
-        per = {"parameters": self.parameter_bytes, "gradients": self.gradient_bytes, "optimizer": self.optimizer_bytes}
+        sizes = {
+            "parameters": self.parameter_bytes,
+            "gradients": self.gradient_bytes,
+            "optimizer": self.optimizer_bytes,
+        }
         return {
             **asdict(self),
             "moments": list(self.moments),
-            "bytes_per_parameter": {**per, "total": sum(per.values())},
+            "bytes_per_parameter": {**sizes, "total": sum(sizes.values())},
         }
 
 
 RECIPES: Final = {
-    one.name: one
-    for one in (
+    recipe.name: recipe
+    for recipe in (
         Recipe("mixed"),
         Recipe("bf16", master="none", moments=("bf16", "bf16")),
         Recipe("8bit", moments=("int8", "int8")),
@@ -75,22 +79,25 @@ def parse_recipe(text: str) -> Recipe:
     """Parse a recipe name, or overrides of `mixed` such as `master=none,moments=int8+int8`. Raises UsageError."""
     if text in RECIPES:
         return RECIPES[text]
-    made = replace(RECIPES["mixed"], name="own")
+
+    recipe = replace(RECIPES["mixed"], name="own")
     for part in text.split(","):
-        name, equals, value = (one.strip() for one in part.partition("="))
-        words = tuple(value.split("+")) if name == "moments" and value != "none" else (value,)
-        if not equals or name not in {*_PARTS, "moments"} or any(word not in ITEM_BYTES for word in words):
+        name, equals, value = (piece.strip() for piece in part.partition("="))
+        dtypes = tuple(value.split("+")) if name == "moments" and value != "none" else (value,)
+        if not equals or name not in {*_PARTS, "moments"} or any(dtype not in ITEM_BYTES for dtype in dtypes):
             raise UsageError(
                 f"{part!r} is not a recipe",
                 f"one of {', '.join(RECIPES)}; or parts ({', '.join(_PARTS)}, moments) of {', '.join(ITEM_BYTES)}, "
                 "for example parameters=bf16,gradients=bf16,master=none,moments=int8+int8",
             )
+
         if name == "moments":
-            made = replace(made, moments=() if value == "none" else words)
+            recipe = replace(recipe, moments=() if value == "none" else dtypes)
         else:
-            made = replace(made, **{name: value})  # type: ignore[arg-type]
-    if "none" in {made.parameters, made.gradients, made.gather, made.reduce}:
+            recipe = replace(recipe, **{name: value})  # type: ignore[arg-type]
+
+    if "none" in {recipe.parameters, recipe.gradients, recipe.gather, recipe.reduce}:
         raise UsageError(
             "parameters, gradients, gather and reduce each need a dtype", "only master and moments may be none"
         )
-    return made
+    return recipe

@@ -14,7 +14,7 @@ from zrun.spec.plan import PUBLISHED
 
 def build_plan(inputs: PlanInputs) -> dict[str, Any]:
     """Return the complete plan. Unknown values are None, and `notes` names the options that would supply them."""
-    rows = [_row(one, inputs) for one in list_choices(inputs.place)]
+    rows = [_row(choice, inputs) for choice in list_choices(inputs.place)]
     return {
         "params": inputs.model.params,
         "world": inputs.place.world,
@@ -37,68 +37,72 @@ def build_plan(inputs: PlanInputs) -> dict[str, Any]:
 
 def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     model = inputs.model
-    made = inputs.recipe
+    recipe = inputs.recipe
     options = inputs.options
-    high = memory.estimate_peak(choice, model, made, options, inputs.activations, inputs.micro_batch)
+    peak = memory.estimate_peak(choice, model, recipe, options, inputs.activations, inputs.micro_batch)
     row: dict[str, Any] = {
         "strategy": choice.strategy.name,
         "shard_group": choice.shard_group,
         "secondary_group": choice.secondary or None,
         "label": choice.label,
-        "persistent_bytes": memory.estimate_persistent(choice, model, made).to_json(),
-        "peak_bytes": round(high.total),
-        "peak": high.to_json(),
-        "fits": memory.check_fit(high.total, inputs.memory, options.headroom) if inputs.memory is not None else None,
+        "persistent_bytes": memory.estimate_persistent(choice, model, recipe).to_json(),
+        "peak_bytes": round(peak.total),
+        "peak": peak.to_json(),
+        "fits": memory.check_fit(peak.total, inputs.memory, options.headroom) if inputs.memory is not None else None,
         "largest_micro_batch": memory.largest_micro_batch(
-            choice, model, made, options, inputs.activations, inputs.memory
+            choice, model, recipe, options, inputs.activations, inputs.memory
         )
         if inputs.memory is not None and inputs.activations
         else None,
-        "left_bytes": round(inputs.memory * (1 - options.headroom) - high.total) if inputs.memory is not None else None,
+        "left_bytes": round(inputs.memory * (1 - options.headroom) - peak.total) if inputs.memory is not None else None,
     }
     return row | _times(choice, inputs)
 
 
 def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
-    sent = communication.list_collectives(
+    collectives = communication.list_collectives(
         choice, inputs.model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
     )
-    spent = communication.total_cost(sent, inputs.links, inputs.routing)
-    other = communication.total_cost(sent, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat")
+    cost = communication.total_cost(collectives, inputs.links, inputs.routing)
+    other_routing_cost = communication.total_cost(
+        collectives, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat"
+    )
+
     tokens = inputs.micro_batch * inputs.options.accumulate * (inputs.sequence or 0)
     flops = compute.step_flops(inputs.model.params, tokens, inputs.shape, inputs.checkpointing)
-    busy = compute.compute_s(flops, inputs.speed) if tokens else None
-    both = busy + spent.seconds if busy is not None and spent.seconds is not None else None
+    compute_s = compute.compute_s(flops, inputs.speed) if tokens else None
+    sequential_s = compute_s + cost.seconds if compute_s is not None and cost.seconds is not None else None
+
     return {
-        "wire_bytes": {"intra": round(spent.intra), "inter": round(spent.inter)},
+        "wire_bytes": {"intra": round(cost.intra), "inter": round(cost.inter)},
         "wire_bytes_other_routing": {
-            "intra": round(other.intra),
-            "inter": round(other.inter),
-            "seconds": other.seconds,
+            "intra": round(other_routing_cost.intra),
+            "inter": round(other_routing_cost.inter),
+            "seconds": other_routing_cost.seconds,
         },
-        "collectives": [communication.to_json(one, inputs.links, inputs.routing) for one in sent],
-        "collective_calls": sum(one.calls for one in sent),
-        "wire_s": spent.seconds,
-        "compute_s": busy,
-        "step_floor_s": compute.floor_s(busy, spent.seconds),
-        "step_without_overlap_s": both,
-        "bound": compute.find_bottleneck(busy, spent.seconds, spent.inter_s),
+        "collectives": [communication.to_json(collective, inputs.links, inputs.routing) for collective in collectives],
+        "collective_calls": sum(collective.calls for collective in collectives),
+        "wire_s": cost.seconds,
+        "compute_s": compute_s,
+        "step_floor_s": compute.floor_s(compute_s, cost.seconds),
+        "step_without_overlap_s": sequential_s,
+        "bound": compute.find_bottleneck(compute_s, cost.seconds, cost.inter_s),
         "load_s": load_s(choice, inputs.model, inputs.recipe, inputs.place.world, inputs.storage),
     }
 
 
 def _best(rows: list[dict[str, Any]]) -> dict[str, Any] | None:
     """Choose among the rows that fit with headroom, by step time, then inter-node bytes, then total bytes."""
-    fitting = [one for one in rows if one["fits"] == "yes"]
+    fitting = [row for row in rows if row["fits"] == "yes"]
     if not fitting:
         return None
 
-    def rank(one: dict[str, Any]) -> tuple[float, int, int]:
-        sent = one["wire_bytes"]
-        return one["step_floor_s"] or 0.0, sent["inter"], sent["inter"] + sent["intra"]
+    def rank(row: dict[str, Any]) -> tuple[float, int, int]:
+        wire_bytes = row["wire_bytes"]
+        return row["step_floor_s"] or 0.0, wire_bytes["inter"], wire_bytes["inter"] + wire_bytes["intra"]
 
-    found = min(fitting, key=rank)
-    return {key: found[key] for key in ("strategy", "shard_group", "secondary_group", "label")}
+    best_row = min(fitting, key=rank)
+    return {key: best_row[key] for key in ("strategy", "shard_group", "secondary_group", "label")}
 
 
 def _wraps(inputs: PlanInputs) -> list[dict[str, Any]]:
@@ -108,40 +112,42 @@ def _wraps(inputs: PlanInputs) -> list[dict[str, Any]]:
 
 
 def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
-    high = memory.estimate_peak(choice, model, inputs.recipe, inputs.options, inputs.activations, inputs.micro_batch)
-    sent = communication.list_collectives(
+    peak = memory.estimate_peak(choice, model, inputs.recipe, inputs.options, inputs.activations, inputs.micro_batch)
+    collectives = communication.list_collectives(
         choice, model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
     )
     return {
         "wrap": name,
         "units": len(model.units),
-        "largest_unit": max(one.params for one in model.units),
-        "transient_bytes": round(high.gathered + high.unit_gradients + high.temporaries),
-        "peak_bytes": round(high.total),
-        "peak": high.to_json(),
-        "collectives": sum(one.calls for one in sent),
-        "wire_s": communication.total_cost(sent, inputs.links, inputs.routing).seconds,
+        "largest_unit": max(unit.params for unit in model.units),
+        "transient_bytes": round(peak.gathered + peak.unit_gradients + peak.temporaries),
+        "peak_bytes": round(peak.total),
+        "peak": peak.to_json(),
+        "collectives": sum(collective.calls for collective in collectives),
+        "wire_s": communication.total_cost(collectives, inputs.links, inputs.routing).seconds,
     }
 
 
 def _checkpoint(inputs: PlanInputs) -> dict[str, Any]:
-    found = inputs.saving.to_json() | {"stall_s": None, "interval_s": None, "young_s": None}
+    checkpoint = inputs.saving.to_json() | {"stall_s": None, "interval_s": None, "young_s": None}
     if inputs.failure_model is not None:
-        found |= {
+        checkpoint |= {
             "stall_s": inputs.failure_model.stall_s,
             "interval_s": _finite(ettr.best_interval_s(inputs.failure_model, at_least_s=inputs.saving.save_s or 0.0)),
             "young_s": _finite(ettr.young_s(inputs.failure_model.stall_s, inputs.failure_model.mttf_s)),
         }
-    return found
+    return checkpoint
 
 
 def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
     failure_model = inputs.failure_model
     if failure_model is None:
         return None
+
     floor = inputs.saving.save_s or 0.0
     interval = ettr.best_interval_s(failure_model, at_least_s=floor)
     configured = inputs.configured_s
+
     return {
         "nodes": failure_model.nodes,
         "failures_per_1000_node_days": failure_model.failures,
@@ -183,6 +189,7 @@ def _notes(inputs: PlanInputs) -> list[str]:
         notes.append("logits are not counted: give --vocabulary")
     if inputs.memory is None:
         notes.append("cannot check whether the model fits: give --memory")
+
     if inputs.links.intra is None or (inputs.place.nodes > 1 and inputs.links.inter is None):
         notes.append("communication time is not estimated: give --intra and --inter, or run with --measure")
     if inputs.speed.flops is None or inputs.sequence is None:
@@ -214,11 +221,11 @@ def global_batch(world: int, micro_batch: int, accumulate: int, sequence: int | 
 
 def _at_world_size(world: int, micro_batch: int, accumulate: int, sequence: int | None, samples: int) -> dict[str, Any]:
     """Return the batch at another world size, and the accumulation that would preserve it (None if impossible)."""
-    parts, left = divmod(samples, world * micro_batch)
-    grown = world * micro_batch * accumulate
+    same_batch_accumulate, remainder = divmod(samples, world * micro_batch)
+    new_samples = world * micro_batch * accumulate
     return {
         "ranks": world,
-        "grows_to_samples": grown,
-        "grows_to_tokens": grown * sequence if sequence else None,
-        "same_batch_accumulate": parts if not left and parts else None,
+        "grows_to_samples": new_samples,
+        "grows_to_tokens": new_samples * sequence if sequence else None,
+        "same_batch_accumulate": same_batch_accumulate if not remainder and same_batch_accumulate else None,
     }

@@ -23,8 +23,8 @@ class Strategy:
 
 
 STRATEGIES: Final = {
-    one.name: one
-    for one in (
+    strategy.name: strategy
+    for strategy in (
         Strategy("ddp", optimizer=False, gradients=False, parameters=False),
         Strategy("zero1", optimizer=True, gradients=False, parameters=False),
         Strategy("zero2", optimizer=True, gradients=True, parameters=False),
@@ -77,22 +77,22 @@ def build_layout(world: int, per_node: int) -> Layout:
     return Layout(world, per_node)
 
 
-def shard_groups(place: Layout) -> list[int]:
+def shard_groups(layout: Layout) -> list[int]:
     """Return the group sizes above 1 and below the world size that divide a node evenly or span whole nodes."""
-    divisors = [size for size in range(2, place.world) if place.world % size == 0]
-    return [size for size in divisors if place.per_node % size == 0 or size % place.per_node == 0]
+    divisors = [size for size in range(2, layout.world) if layout.world % size == 0]
+    return [size for size in divisors if layout.per_node % size == 0 or size % layout.per_node == 0]
 
 
-def list_choices(place: Layout) -> list[Choice]:
+def list_choices(layout: Layout) -> list[Choice]:
     """Return every strategy and group size to evaluate, in display order."""
-    groups = shard_groups(place)
-    found: list[Choice] = []
-    for one in STRATEGIES.values():
-        if one.grouped:
-            found += [Choice(one, size) for size in groups]
-        elif one.name == "hpz":
+    groups = shard_groups(layout)
+    choices: list[Choice] = []
+    for strategy in STRATEGIES.values():
+        if strategy.grouped:
+            choices += [Choice(strategy, size) for size in groups]
+        elif strategy.name == "hpz":
             # A secondary copy over all ranks would be the primary one.
-            found += [Choice(one, place.world, size) for size in groups if size <= place.per_node]
+            choices += [Choice(strategy, layout.world, size) for size in groups if size <= layout.per_node]
         else:
-            found.append(Choice(one, place.world if one.optimizer else 1))
-    return found
+            choices.append(Choice(strategy, layout.world if strategy.optimizer else 1))
+    return choices

@@ -28,11 +28,11 @@ def run(
     does not finish in `within_s` seconds. Both errors use `what` and `hint`.
     """
     with tempfile.TemporaryDirectory(prefix="zrun-plan-") as folder:
-        out = Path(folder, "out.json")
-        output = Path(folder, "output")
-        with output.open("wb") as file:
+        result_file = Path(folder, "out.json")
+        log_file = Path(folder, "output")
+        with log_file.open("wb") as file:
             child = subprocess.Popen(
-                [*command, str(out)],
+                [*command, str(result_file)],
                 cwd=workdir,
                 env=dict(env),
                 stdin=subprocess.DEVNULL,
@@ -40,6 +40,7 @@ def run(
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
+
         try:
             code = child.wait(within_s)
         except subprocess.TimeoutExpired:
@@ -47,12 +48,13 @@ def run(
         finally:
             kill_group(child.pid)
             child.wait()
-        if code or not out.exists():
-            lines = _output_tail(output.read_text(errors="replace"))
+
+        if code or not result_file.exists():
+            lines = _output_tail(log_file.read_text(errors="replace"))
             # A script without `if __name__ == "__main__"` may exit while it is being imported.
-            how = f"failed (exit code {code})" if code else "ended early, with exit code 0"
-            raise UsageError("\n".join([f"{what} {how}:", *(f"    {line}" for line in lines)]), hint)
-        return json.loads(out.read_text())
+            ending = f"failed (exit code {code})" if code else "ended early, with exit code 0"
+            raise UsageError("\n".join([f"{what} {ending}:", *(f"    {line}" for line in lines)]), hint)
+        return json.loads(result_file.read_text())
 
 
 def _output_tail(output: str) -> list[str]:

@@ -38,31 +38,32 @@ Step = Callable[[], None]
 def list_wrap_policies(model: nn.Module) -> dict[str, list[str]]:
     """Return the module names that each policy wraps, innermost first, omitting duplicate policies."""
     names = {id(module): name for name, module in model.named_modules()}
-    found = {
-        "layer": [names[id(one)] for one in find_units(model, outermost=False)],
-        "superblock": [names[id(one)] for one in find_units(model, outermost=True)],
+    policies = {
+        "layer": [names[id(unit)] for unit in find_units(model, outermost=False)],
+        "superblock": [names[id(unit)] for unit in find_units(model, outermost=True)],
         "auto": select_by_size(model),
     }
+
     unique: dict[str, list[str]] = {}
-    for name, one in found.items():
-        if one and one not in unique.values():
-            unique[name] = one
+    for name, unit_names in policies.items():
+        if unit_names and unit_names not in unique.values():
+            unique[name] = unit_names
     return unique
 
 
 def select_by_size(model: nn.Module) -> list[str]:
     """Select modules like torch's size_based_auto_wrap_policy, with a threshold relative to the model size."""
-    least = sum(one.numel() for one in model.parameters()) / AUTO_PARTS
+    threshold = sum(parameter.numel() for parameter in model.parameters()) / AUTO_PARTS
     wrapped: list[str] = []
 
     def left(name: str, module: nn.Module) -> int:
         """Return the number of the module's parameters that remain unwrapped."""
-        own = sum(one.numel() for one in module.parameters(recurse=False))
-        inner = own + sum(left(f"{name}.{key}" if name else key, child) for key, child in module.named_children())
-        if name and inner >= least and not isinstance(module, nn.ModuleList | nn.ModuleDict):
+        own = sum(parameter.numel() for parameter in module.parameters(recurse=False))
+        unwrapped = own + sum(left(f"{name}.{key}" if name else key, child) for key, child in module.named_children())
+        if name and unwrapped >= threshold and not isinstance(module, nn.ModuleList | nn.ModuleDict):
             wrapped.append(name)
             return 0
-        return inner
+        return unwrapped
 
     left("", model)
     return wrapped
@@ -78,6 +79,7 @@ def benchmark_policy(
     for name in names:
         fully_shard(parts[name])
     fully_shard(model)
+
     loss: Callable[[nn.Module, int], Tensor] = import_callable(loss_name)
     optimizer = torch.optim.AdamW(model.parameters())
 
@@ -89,13 +91,14 @@ def benchmark_policy(
         if device.type == "cuda":
             torch.cuda.synchronize()
 
-    took = [time_step(step, device) for _ in range(STEPS + 1)]
+    times_s = [time_step(step, device) for _ in range(STEPS + 1)]
+
     optimizer.zero_grad()
     resident = local_bytes(model.parameters()) + local_bytes(
         value for state in optimizer.state.values() for value in state.values()
     )
     peak, calls = profile_step(step, resident, device)
-    return {"units": len(names), "step_s": median(took[1:]), "peak_bytes": peak, "collectives": calls}
+    return {"units": len(names), "step_s": median(times_s[1:]), "peak_bytes": peak, "collectives": calls}
 
 
 def time_step(step: Step, device: torch.device) -> float:
@@ -103,9 +106,9 @@ def time_step(step: Step, device: torch.device) -> float:
     dist.barrier()
     began = time.perf_counter()
     step()
-    mine = torch.tensor([time.perf_counter() - began], device=device)
-    dist.all_reduce(mine, op=dist.ReduceOp.MAX)
-    return float(mine.item())
+    seconds = torch.tensor([time.perf_counter() - began], device=device)
+    dist.all_reduce(seconds, op=dist.ReduceOp.MAX)
+    return float(seconds.item())
 
 
 def profile_step(step: Step, resident: int, device: torch.device) -> tuple[int, dict[str, int]]:
@@ -113,31 +116,35 @@ def profile_step(step: Step, resident: int, device: torch.device) -> tuple[int, 
     cuda = device.type == "cuda"
     if cuda:
         torch.cuda.reset_peak_memory_stats()
-    with profile(activities=[ProfilerActivity.CPU], profile_memory=not cuda) as seen:
+    with profile(activities=[ProfilerActivity.CPU], profile_memory=not cuda) as profiler:
         step()
-    results: Any = seen.profiler
-    events = sorted(results.kineto_results.events(), key=lambda one: one.start_ns())
-    calls = Counter(COLLECTIVES[one.name()] for one in events if one.name() in COLLECTIVES)
-    now = peak = 0
+
+    results: Any = profiler.profiler
+    events = sorted(results.kineto_results.events(), key=lambda event: event.start_ns())
+    calls = Counter(COLLECTIVES[event.name()] for event in events if event.name() in COLLECTIVES)
+
+    allocated = peak = 0
     for event in events:
         if event.name() == "[memory]":
-            now += event.nbytes()
-            peak = max(peak, now)
+            allocated += event.nbytes()
+            peak = max(peak, allocated)
     return (torch.cuda.max_memory_allocated() if cuda else resident + peak), dict(calls)
 
 
 def local_bytes(tensors: Iterable[Any]) -> int:
-    parts = [one.to_local() if isinstance(one, DTensor) else one for one in tensors if isinstance(one, Tensor)]
-    return sum(one.numel() * one.element_size() for one in parts)
+    parts = [
+        tensor.to_local() if isinstance(tensor, DTensor) else tensor for tensor in tensors if isinstance(tensor, Tensor)
+    ]
+    return sum(part.numel() * part.element_size() for part in parts)
 
 
 def main(model_name: str, loss_name: str, micro_batch: int, ranks: int) -> dict[str, Any]:
     backend, device = _init_distributed(ranks)
     with torch.device("meta"):
-        ways = list_wrap_policies(create_model(model_name))
+        policies = list_wrap_policies(create_model(model_name))
     rows = [
-        {"wrap": way, **benchmark_policy(model_name, loss_name, micro_batch, names, device)}
-        for way, names in ways.items()
+        {"wrap": policy, **benchmark_policy(model_name, loss_name, micro_batch, names, device)}
+        for policy, names in policies.items()
     ]
     return {"backend": backend, "ranks": ranks, "micro_batch": micro_batch, "rows": rows}
 

@@ -9,16 +9,16 @@ from zrun.render.target import RenderRequest, RenderResult
 
 
 def render(request: RenderRequest) -> RenderResult:
-    """Raises UsageError for invalid options."""
+    """Return the JobSet's manifest, with hints for the user. Raises UsageError for invalid options."""
     flags = job.options(request.options)
     spec = job.job_spec(request, flags)
-    built = {
+    manifest = {
         "apiVersion": "jobset.x-k8s.io/v1alpha2",
         "kind": "JobSet",
         "metadata": job.metadata(jobset_name(request), flags),
         "spec": jobset_spec({"spec": spec}),
     }
-    return RenderResult(job.manifests(built), tuple(job.hints(request, flags, spec)))
+    return RenderResult(job.manifests(manifest), tuple(job.hints(request, flags, spec)))
 
 
 def jobset_spec(template: dict[str, Any]) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def jobset_spec(template: dict[str, Any]) -> dict[str, Any]:
 
 
 def jobset_name(request: RenderRequest) -> str:
-    """Raises UsageError if the names of the JobSet's pods or Service would be invalid."""
+    """Return the JobSet's name. Raises UsageError if the names of its pods or its Service would be invalid."""
     name = job.object_name(request, f"-{CONTAINER}-0")
     if name[0].isdigit():
         raise UsageError(f"{name}: a JobSet name must not begin with a digit", f"--set name=run-{name}")

@@ -18,9 +18,12 @@ _ONE_SOURCE: Final = frozenset({"env", "volumes"})
 
 
 def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
-    """Raises UsageError if the file is not a pod template or would keep zrun from running."""
-    given = _read(path)
-    spec = given.get("spec", {})
+    """Return `pod` merged with the template in the file `path`.
+
+    Raises UsageError if the file is not a pod template or would keep zrun from running.
+    """
+    template = _read(path)
+    spec = template.get("spec", {})
     match spec.get("containers", [{}]):
         case [dict() as container]:
             spec["containers"] = [container | {"name": CONTAINER}]
@@ -31,7 +34,8 @@ def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
         raise UsageError(f"{path}: the container's {key} is set by zrun", "use `run` and `setup` in the job file")
     if spec.get("restartPolicy", "Never") != "Never":
         raise UsageError(f"{path}: restartPolicy must be Never", "remove it; failed pods are replaced")
-    metadata = {key: value for key, value in given.get("metadata", {}).items() if key in {"labels", "annotations"}}
+
+    metadata = {key: value for key, value in template.get("metadata", {}).items() if key in {"labels", "annotations"}}
     try:
         merged: dict[str, Any] = _merge(pod, {"metadata": metadata, "spec": spec}, "")
     except TypeError as error:
@@ -43,28 +47,31 @@ def _read(path: Path) -> dict[str, Any]:
     reader = YAML(typ="safe", pure=True)
     reader.version = (1, 1)  # as kubectl: 0440 is octal
     try:
-        given = reader.load(path.read_text())
+        template = reader.load(path.read_text())
     except (OSError, ValueError, YAMLError) as error:
         raise UsageError(f"cannot read the pod template {path}: {error}", _EXAMPLE) from error
-    if isinstance(given, dict) and given.get("kind") == "PodTemplate":
-        given = given.get("template")
+
+    if isinstance(template, dict) and template.get("kind") == "PodTemplate":
+        template = template.get("template")
     if (
-        not isinstance(given, dict)
-        or given.get("kind", "Pod") != "Pod"
-        or given.keys() - {"apiVersion", "kind", "metadata", "spec"}
-        or not all(isinstance(given.get(key, {}), dict) for key in ("metadata", "spec"))
+        not isinstance(template, dict)
+        or template.get("kind", "Pod") != "Pod"
+        or template.keys() - {"apiVersion", "kind", "metadata", "spec"}
+        or not all(isinstance(template.get(key, {}), dict) for key in ("metadata", "spec"))
     ):
         raise UsageError(f"{path} is not a pod template", _EXAMPLE)
-    return given
+    return template
 
 
 def _merge(ours: Any, theirs: Any, key: str) -> Any:
+    """Merge the user's value for `key` into the generated one. Raises TypeError if their types do not match."""
     if not isinstance(ours, dict | list):
         return theirs
     if not isinstance(theirs, type(ours)):
         raise TypeError(f"{key} must be a {'list' if isinstance(ours, list) else 'mapping'}")
     if isinstance(ours, list):
         return _merge_list(ours, list(theirs), key)
+
     merged = dict(ours)
     for name, value in dict(theirs).items():
         if value is None:
@@ -80,7 +87,8 @@ def _merge_list(ours: list[Any], theirs: list[Any], key: str) -> list[Any]:
     if not all(isinstance(item, dict) for item in theirs):
         raise TypeError(f"the items of {key} must be mappings")
     if key == "nodeSelectorTerms":  # terms are alternatives, but both sides' requirements must hold
-        return [_merge(one, other, key) for one in ours for other in theirs]
+        return [_merge(our_term, their_term, key) for our_term in ours for their_term in theirs]
+
     identity = "mountPath" if key == "volumeMounts" else "name"
     positions = {item[identity]: position for position, item in enumerate(ours) if identity in item}
     merged = list(ours)

@@ -17,8 +17,9 @@ JOB_FILE: Final = "zrun/job"
 RUN_AS: Final = 1000
 """The user of deploy/Dockerfile."""
 MARGIN_S: Final = 30.0
-"""From the end of preempt.grace to the kubelet's KILL."""
+"""The time from the end of preempt.grace until the kubelet kills the pod."""
 LITTLE_SHM: Final = "8Gi"
+"""The size of /dev/shm for a job that sets no `resources.shm`."""
 SHM_MARGIN_MIB: Final = 64
 """`resources.shm` must still be free when zrun has created its own files."""
 NOTICE: Final = "/run/zrun/notice"
@@ -51,8 +52,10 @@ def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: lis
     shm = (
         f"{math.ceil(spec.resources.shm_bytes / 2**20) + SHM_MARGIN_MIB}Mi" if spec.resources.shm_bytes else LITTLE_SHM
     )
+    # The downward API shows the annotations, and so the job file, as files in the container.
     files = {"annotations": "metadata.annotations", "job.yaml": f"metadata.annotations['{JOB_FILE}']"}
     items = [{"path": path, "fieldRef": {"fieldPath": field}} for path, field in files.items()]
+
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": math.ceil(spec.preempt.grace_s + MARGIN_S),
@@ -76,9 +79,10 @@ def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: lis
             {"name": "pod", "downwardAPI": {"items": items}},
         ],
     }
+
     if any(terms := _node_selector_terms(spec.placement)):
-        needed = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
-        pod["affinity"] = {"nodeAffinity": needed}
+        requirement = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
+        pod["affinity"] = {"nodeAffinity": requirement}
     labels = {"app.kubernetes.io/name": "zrun-agent", "app.kubernetes.io/part-of": "zrun"}  # for the network policy
     return {"metadata": {"labels": labels, "annotations": {JOB_FILE: job_file}}, "spec": pod}
 
@@ -89,11 +93,14 @@ def add_token_container(pod: dict[str, Any], name: str) -> None:
     It takes whatever the training container needs to find zrun and to pass a quota, so call this last.
     """
     main = copy.deepcopy(pod["spec"]["containers"][0])
-    kept = ("image", "imagePullPolicy", "securityContext", "envFrom")
-    variables = [one for one in main.get("env", []) if one.get("name") not in ("ZRUN_TOKEN_FILE", "ZRUN_TOKEN")]
+    inherited_keys = ("image", "imagePullPolicy", "securityContext", "envFrom")
+    variables = [
+        variable for variable in main.get("env", []) if variable.get("name") not in ("ZRUN_TOKEN_FILE", "ZRUN_TOKEN")
+    ]
+
     container = {
         "name": "zrun-token",
-        **{key: main[key] for key in kept if key in main},
+        **{key: main[key] for key in inherited_keys if key in main},
         "command": ["zrun", "token", name, "--workload", "$(JOB_UID)", "--output", TOKEN],
         "resources": {
             kind: {key: value for key, value in amounts.items() if key in ("cpu", "memory")}
@@ -161,15 +168,15 @@ def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dic
     }
 
 
-def _node_selector_terms(wanted: Placement) -> list[dict[str, Any]]:
+def _node_selector_terms(placement: Placement) -> list[dict[str, Any]]:
     """Translate `placement` into node selector terms, one alternative per host."""
 
     def named(operator: str, host: str) -> dict[str, Any]:
         return {"key": "metadata.name", "operator": operator, "values": [host]}
 
-    labels = [{"key": key, "operator": "In", "values": [value]} for key, value in wanted.labels.items()]
-    never = [named("NotIn", host) for host in wanted.exclude]
-    terms = [[named("In", host), *never] for host in wanted.hosts] or [never]
+    labels = [{"key": key, "operator": "In", "values": [value]} for key, value in placement.labels.items()]
+    exclusions = [named("NotIn", host) for host in placement.exclude]
+    terms = [[named("In", host), *exclusions] for host in placement.hosts] or [exclusions]
     return [
         {**({"matchExpressions": labels} if labels else {}), **({"matchFields": term} if term else {})}
         for term in terms
@@ -184,6 +191,7 @@ def _resources(spec: JobSpec) -> dict[str, Any]:
         amounts["nvidia.com/gpu"] = need.gpus
     if need.memory_bytes:
         amounts["memory"] = f"{math.ceil(need.memory_bytes / 2**20)}Mi"
+
     ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else need.gpus or 1
     return {"requests": {"cpu": need.cpus or ranks, **amounts}, **({"limits": amounts} if amounts else {})}
 

@@ -14,23 +14,25 @@ STEP: Final = "trainer.kubeflow.org/trainjob-ancestor-step"
 
 
 def render(request: RenderRequest) -> RenderResult:
-    """Raises UsageError for unknown options."""
+    """Return the manifests of the runtime and the TrainJob, with hints. Raises UsageError for unknown options."""
     flags = job.options(request.options)
     name = jobset.jobset_name(request)
-    indexed = job.job_spec(request, flags)
-    spec = jobset.jobset_spec({"metadata": {"labels": {STEP: "trainer"}}, "spec": indexed})
-    nodes = indexed["parallelism"]
-    container = indexed["template"]["spec"]["containers"][0]
+    indexed_job = job.job_spec(request, flags)
+    spec = jobset.jobset_spec({"metadata": {"labels": {STEP: "trainer"}}, "spec": indexed_job})
+    nodes = indexed_job["parallelism"]
+    container = indexed_job["template"]["spec"]["containers"][0]
+
     runtime = {
         "apiVersion": API,
         "kind": "TrainingRuntime",
         "metadata": job.metadata(f"{name}-zrun", flags),
         "spec": {"mlPolicy": {"numNodes": nodes}, "template": {"spec": spec}},
     }
+
     trainer: dict[str, Any] = {"numNodes": nodes, "image": container["image"]}
     if "resources" in container:
         trainer["resourcesPerNode"] = container["resources"]
-    built = {
+    train_job = {
         "apiVersion": API,
         "kind": "TrainJob",
         "metadata": job.metadata(name, flags),
@@ -39,4 +41,4 @@ def render(request: RenderRequest) -> RenderResult:
             "trainer": trainer,
         },
     }
-    return RenderResult(job.manifests(runtime, built), tuple(job.hints(request, flags, indexed)))
+    return RenderResult(job.manifests(runtime, train_job), tuple(job.hints(request, flags, indexed_job)))
