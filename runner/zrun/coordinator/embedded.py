@@ -42,9 +42,9 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
         cluster.log.warning("secrets missing", why=", ".join(missing), job=folder.job)
     if dropped:
         cluster.log.info("launcher variables removed from the job environment", why=", ".join(dropped))
-    cluster.environments.register(
-        folder.job, {name: value for name, value in inherited.items() if name not in secrets}, secrets
-    )
+
+    job_variables = {name: value for name, value in inherited.items() if name not in secrets}
+    cluster.environments.register(folder.job, job_variables, secrets)
 
 
 def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool = False) -> int:
@@ -56,9 +56,8 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     path = folder.root / RESUME_FILE
     if not cluster.jobs:
         _, spec_fields = read_spec(folder)
-        event_number = submit_job(
-            cluster, Submitted(folder.job, spec_fields, str(folder.root), bool(read_json(path).get("fresh")))
-        )
+        is_fresh = bool(read_json(path).get("fresh"))
+        event_number = submit_job(cluster, Submitted(folder.job, spec_fields, str(folder.root), is_fresh))
 
     if not path.exists():
         return event_number

@@ -199,12 +199,10 @@ class Sweep:
         cluster = self.cluster
         for job in [cluster.live[name] for name in cluster.shares.get(node_entry.node, ()) if name in cluster.live]:
             member = job.state.nodes.get(node_entry.node)
-            if (
-                member is None
-                or member.boot != node_entry.boot
-                or silence - node_entry.renewed < job.spec.restart.lease_s
-            ):
+            if member is None or member.boot != node_entry.boot:
                 continue
+            if silence - node_entry.renewed < job.spec.restart.lease_s:
+                continue  # the agent is stalled, but its shim is renewing the lease
 
             closed_for = silence - node_entry.closed if node_entry.closed is not None else 0.0
             if closed_for >= RETURN_S and node_entry.node in job.journaled.heard:
@@ -282,15 +280,11 @@ class Sweep:
             nodes = current.assignments
             stride = -(-len(nodes) // ALL_CHARTED_NODES)  # rounded up
             spread = nodes[::stride]
-            usage = [
-                (
-                    table[assignment.node].vitals,
-                    assignment.devices,
-                    table[assignment.node].usage(job.id, current.number),
-                )
-                for assignment in spread
-                if assignment.node in table and table[assignment.node].connected
-            ]
+            usage = []
+            for assignment in spread:
+                node = table.get(assignment.node)
+                if node is not None and node.connected:
+                    usage.append((node.vitals, assignment.devices, node.usage(job.id, current.number)))
             job.series.sample_usage(now, current.number, usage)
 
     def _correct_clock_jump(self) -> None:

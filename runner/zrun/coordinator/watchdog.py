@@ -94,7 +94,6 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
 
     now = cluster.clock.now()
     watch = job.watch
-    watchdog = job.spec.watchdog
     rows = {row.rank: row for rows in by_node.values() for row in rows}
     reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
@@ -114,16 +113,9 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         rank: positions for node in by_node for rank, positions in cluster.table.nodes[node].standings(job.id).items()
     }
     errors = _merge_by_rank(report.communicator_errors for report in reports)
-    detector.stages = _merge_by_rank(report.stages for report in reports)
-    detector.waiting = _merge_by_rank(report.waiting for report in reports)
-    detector.meetings = _merge_by_rank(report.meetings for report in reports)
-    detector.session = all(report.session for report in reports)
-    collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
-    detector.collective = collective_limit(watchdog, collective_limit_s)
+    _update_detector(detector, job, reports)
 
-    events = detector.look(
-        rows, now, age, nodes, resumed_step=current.resumed_step, phase_names=names, standings=standings, errors=errors
-    )
+    events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings=standings, errors=errors)
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
@@ -151,6 +143,16 @@ def _detector_for(cluster: Cluster, job: JobRecord, attempt: int, group: int) ->
             return watch.detector
         _clear_suspicion(cluster, job, "the script has gone on with other processes")
     return watch.begin(job.spec.watchdog, attempt, cluster.clock.now(), group)
+
+
+def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[JobReport]) -> None:
+    """Tell the detector what the reports say about the ranks, beyond their rows."""
+    detector.stages = _merge_by_rank(report.stages for report in reports)
+    detector.waiting = _merge_by_rank(report.waiting for report in reports)
+    detector.meetings = _merge_by_rank(report.meetings for report in reports)
+    detector.session = all(report.session for report in reports)
+    collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
+    detector.collective = collective_limit(job.spec.watchdog, collective_limit_s)
 
 
 def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:

@@ -221,9 +221,9 @@ def _lines(record: JobRecord, query: logs.LogQuery, line_filter: Filter) -> LogL
         for incident in record.state.incidents
         if incident.attempt == attempt and incident.verdict is not None
     ]
-    page = logs.query_logs(
-        record.folder, query, line_filter, {verdict.rank for verdict in verdicts if verdict.rank is not None}
-    )
+    blamed_ranks = {verdict.rank for verdict in verdicts if verdict.rank is not None}
+
+    page = logs.query_logs(record.folder, query, line_filter, blamed_ranks)
     return cast("LogLines", {"job": record.id, **page, "lines": encodable(record.redactor.value(page["lines"]))})
 
 

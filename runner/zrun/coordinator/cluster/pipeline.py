@@ -155,9 +155,8 @@ class EventPipeline:
             previous_stage = job.state.stage
             actions = job.handle(entry)
             decisions.append((job, actions))
-            if previous_stage is not job.state.stage or isinstance(
-                entry.event, Submitted | NodeHeard | NodeGone | NodeSilent
-            ):
+            affects_allocation = isinstance(entry.event, Submitted | NodeHeard | NodeGone | NodeSilent)
+            if affects_allocation or previous_stage is not job.state.stage:
                 self._scheduler.touch()
             self._state.update_live(job)
         return decisions

@@ -22,7 +22,11 @@ AFTER_END_S: Final = 10.0
 
 @dataclass(slots=True)
 class SavedState:
-    """`opened` is the number, machine time and wall time of the submission. Other fields are as in `JobRecord`."""
+    """The parts of a `JobRecord` that a replay would rebuild.
+
+    `opened` is the number, machine time and wall time of the submission. `told` is the record's `journaled`, and
+    `walls` belongs to its views.
+    """
 
     opened: tuple[int, float, str]
     submitted: Submitted

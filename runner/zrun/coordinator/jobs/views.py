@@ -203,13 +203,15 @@ class JobViews:
         report = node_entry.job(job)
         last = node_entry.last(job)
         over = self._job.over
-        current_report = last if over else report
-        shown_report = report or current_report  # a released job is shown as it was last reported
+        shown_report = report
+        if over and report is None:  # the node has released the job
+            shown_report = last
+
+        timed_report = last if over else report
+        accounts = unpack_accounts(timed_report.accounts) if timed_report and timed_report.attempt == attempt else {}
 
         return LiveNode(
-            accounts=unpack_accounts(current_report.accounts)
-            if current_report and current_report.attempt == attempt
-            else {},
+            accounts=accounts,
             heard_s=max(0.0, now - node_entry.came),
             connected=node_entry.connected,
             rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),

@@ -49,7 +49,5 @@ def check_health(node_entry: NodeEntry, at: float, wall: float, silence: float) 
     node_entry.off_since = min(node_entry.off_since, silence)
     if silence - node_entry.off_since < SKEW_GRACE_S:  # the report may have waited in our socket during a stall
         return node_entry.vitals.unfit
-    return (
-        node_entry.unfit
-        or f"its clock is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the coordinator's"
-    )
+    direction = "ahead of" if skew_s > 0 else "behind"
+    return node_entry.unfit or f"its clock is {abs(skew_s):.0f} s {direction} the coordinator's"

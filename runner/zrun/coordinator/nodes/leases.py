@@ -37,9 +37,8 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     if not absent and not current.extended:
         return []
 
-    newest = max(
-        (table[name] for name in current.nodes if name in table), key=lambda node_entry: node_entry.heard, default=None
-    )
+    node_entries = [table[name] for name in current.nodes if name in table]
+    newest = max(node_entries, key=lambda node_entry: node_entry.heard, default=None)
     witness = Witness(now, now) if newest is None else _witness(newest, job.id, current.number)
     extended = extended_leases(absent, witness, now, restart.lease_s)
     if extended != current.extended:
@@ -58,12 +57,9 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
         node_entry.absent_at = now
     elif node_entry.closed is None:
         return None
-    return Absence(
-        node,
-        max(node_entry.heard, node_entry.renewed),
-        node_entry.died if node_entry.boot == member.boot else None,
-        lost,
-    )
+
+    died = node_entry.died if node_entry.boot == member.boot else None
+    return Absence(node, since=max(node_entry.heard, node_entry.renewed), died=died, lost=lost)
 
 
 def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:

@@ -240,9 +240,9 @@ def _done_by_all(
 ) -> int | None:
     """Return the newest step completed by all ranks, or None if this node's report cannot have advanced it."""
     node_step = node_entry.completed_of(job, assignment.attempt)
-    if node_step is None or (
-        summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified
-    ):
+    if node_step is None:
+        return None
+    if summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified:
         return None
     return table.completed(job, assignment.attempt, assignment.nodes)
 
@@ -411,10 +411,9 @@ def _started(
 
     if not stepping:
         has_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
-        alive = all(row.phase is not Phase.BOOT for row in ranks) and all(
-            report.doing is Doing.RUNNING for report in reports
-        )
-        if has_steps or not alive:
+        has_booted = all(row.phase is not Phase.BOOT for row in ranks)
+        is_alive = has_booted and all(report.doing is Doing.RUNNING for report in reports)
+        if has_steps or not is_alive:
             summary.running_since.pop(assignment.attempt, None)
             return None
         if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
@@ -446,9 +445,8 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
     for node_entry in (table.nodes[node] for node in assignment.nodes):
         if node_entry.report is None or (report := node_entry.job(job)) is None or report.restored_at is None:
             return None, None
-        ages.append(
-            node_entry.report.at - report.restored_at + now - node_entry.came
-        )  # the nodes' clocks need not agree
+        # Each difference is taken on one clock, so the clocks need not agree.
+        ages.append(node_entry.report.at - report.restored_at + now - node_entry.came)
         if report.restore_s is not None:
             restores.append(report.restore_s)
 
