@@ -15,8 +15,16 @@ class CommitHook(BuildHookInterface):  # type: ignore[type-arg]
         core = Path(self.root, "runner/zrun/core")
         module = runpy.run_path(str(core / "commit.py"))
         name = module["RECORD"]
-        if version == "editable" or (core / name).exists() or not (commit := module["find_commit"]()):
+
+        # An editable install runs from the clone, and a source distribution already has the file.
+        if version == "editable" or (core / name).exists():
             return
+        commit = module["find_commit"]()
+        if not commit:
+            return
+
         self._folder = tempfile.TemporaryDirectory()  # removed with the hook, after the build
-        (record := Path(self._folder.name, name)).write_text(f"{commit}\n")
-        build_data["force_include"][str(record)] = f"{'runner/' if self.target_name == 'sdist' else ''}zrun/core/{name}"
+        record = Path(self._folder.name, name)
+        record.write_text(f"{commit}\n")
+        prefix = "runner/" if self.target_name == "sdist" else ""
+        build_data["force_include"][str(record)] = f"{prefix}zrun/core/{name}"

@@ -62,16 +62,14 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
     if not plain.ranks:
         yield CheckResult("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
     else:
-        references = [reference]
-        plains = [plain]
-        if _weights(plain) != _weights(reference) or _is_slower(plains, references):  # it may be chance
-            references += [again for again in [runs.under_torchrun(gpus)] if again.ranks]
-        if _is_slower(plains, references):
-            plains += [again for again in [runs.under_zrun(gpus, "plain")] if again.ranks]
-        repeatable = all(_weights(one) == _weights(reference) for one in references)
+        plains, references = _repeat_if_different(runs, gpus, plain, reference)
+        repeatable = all(_weights(outcome) == _weights(reference) for outcome in references)
         yield _judge_weights(plain, reference, repeatable=repeatable)
         yield _judge_step_time(plains, references)
-        yield _judge_pinning(plain) if pins else _skipped("pinning", "pinning is off")
+        if pins:
+            yield _judge_pinning(plain)
+        else:
+            yield _skipped("pinning", "pinning is off")
 
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
@@ -85,6 +83,24 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
 
     if plain.ranks or session.ranks:
         yield _judge_contexts([plain, session], reference)
+
+
+def _repeat_if_different(
+    runs: Runs, gpus: int, plain: Outcome, reference: Outcome
+) -> tuple[list[Outcome], list[Outcome]]:
+    """Repeat runs that differ, which may be chance. Return all finished runs under zrun, and all under torchrun."""
+    plains = [plain]
+    references = [reference]
+    if _weights(plain) != _weights(reference) or _is_slower(plains, references):
+        second_reference = runs.under_torchrun(gpus)
+        if second_reference.ranks:
+            references.append(second_reference)
+
+    if _is_slower(plains, references):
+        second_plain = runs.under_zrun(gpus, "plain")
+        if second_plain.ranks:
+            plains.append(second_plain)
+    return plains, references
 
 
 def _is_on(spec: JobSpec, feature: str) -> bool:
@@ -185,10 +201,11 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
         elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
             yield _skipped(fault, f"{description}, because the job did not get that far")
         elif incident is None or (incident["class"], incident["ranks"]) != (expected_class, [rank]):
-            seen = (
-                f"reported as: {incident['headline']}" if incident else f"not reported: {session.error or 'it ended'}"
-            )
-            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {seen}", way_out)
+            if incident:
+                report = f"reported as: {incident['headline']}"
+            else:
+                report = f"not reported: {session.error or 'it ended'}"
+            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {report}", way_out)
         elif not resumed or (number == len(faults) and not session.ranks):
             yield CheckResult(
                 fault, Severity.PROBLEM, f"no recovery from {description}: {session.error}", _PLAIN_RESTART

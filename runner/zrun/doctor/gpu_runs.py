@@ -49,7 +49,9 @@ class GpuRuns:
     """
 
     def __init__(self, folder: Path, scripts: Path, job: JobSpec | None, overrides: Sequence[str]) -> None:
-        self._folder, self._node_check, self._overrides = folder, scripts / "node_check.py", overrides
+        self._folder = folder
+        self._node_check = scripts / "node_check.py"
+        self._overrides = overrides
         self._script = str(shutil.copy(scripts / "gpu_check.py", folder))  # its neighbours would shadow other modules
 
         self._file = folder / "job.yaml"
@@ -98,7 +100,9 @@ class GpuRuns:
             f"restart.max_restarts={len(faults)}",
             "checkpoint.dir=checkpoints",
         ]
-        own_settings += [] if faults else ["watchdog.on_hang=notify"]  # slow pinning is to be measured, not ended
+        if not faults:
+            own_settings.append("watchdog.on_hang=notify")  # slow pinning is to be measured, not ended
+
         settings = [part for setting in (*self._overrides, *own_settings) for part in ("--set", setting)]
         command = [*_ZRUN, "launch", str(self._file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
         return _collect(place, ranks, self._run(place, [[*command, "--", mode, str(place), *faults]]))
@@ -163,7 +167,11 @@ def _last_error(log: Path, code: int) -> str:
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
     lines = [line for line in lines if line and not line.startswith(_STAGE_LINE)]
     errors = [line for line in lines if "Error: " in line and "ChildFailedError" not in line]
-    return (errors[:1] or lines[-1:] or [f"exit status {code}"])[0][:300]
+    if errors:
+        return errors[0][:300]
+    if lines:
+        return lines[-1][:300]
+    return f"exit status {code}"
 
 
 def _collect(place: Path, ranks: int, error: str) -> Outcome:

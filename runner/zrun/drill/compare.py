@@ -104,7 +104,9 @@ class Check:
 
     @property
     def outcome(self) -> str:
-        return DIFFERENT if self.differences else EQUAL if self.compared else NOT_COMPARED
+        if self.differences:
+            return DIFFERENT
+        return EQUAL if self.compared else NOT_COMPARED
 
 
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
@@ -125,10 +127,14 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
     differing = {aspect for aspect, _ in tally.firsts}
 
-    outcome = {
-        aspect: NOT_COMPARED if aspect in why_not else DIFFERENT if aspect in differing else EQUAL
-        for aspect in _ASPECTS
-    }
+    outcome = {}
+    for aspect in _ASPECTS:
+        if aspect in why_not:
+            outcome[aspect] = NOT_COMPARED
+        elif aspect in differing:
+            outcome[aspect] = DIFFERENT
+        else:
+            outcome[aspect] = EQUAL
     if STEPS in differing:
         outcome[STEPS] = DIFFERENT
 
@@ -138,7 +144,15 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     steps = len({step.step for step in baseline_steps.values()})
     again = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
     gaps = tally.gaps([aspect for aspect in _ASPECTS if outcome[aspect] == EQUAL], steps)
-    return Comparison(outcome, why_not, tuple(differences), tuple(sorted(tally.others)), steps, again, tuple(gaps))
+    return Comparison(
+        outcome=outcome,
+        why_not=why_not,
+        differences=tuple(differences),
+        others=tuple(sorted(tally.others)),
+        steps=steps,
+        again=again,
+        gaps=tuple(gaps),
+    )
 
 
 def _order(difference: Difference) -> tuple[int, int, int]:
@@ -167,7 +181,7 @@ class _Tally:
     def compare_step(self, before: Step | None, now: Step) -> None:
         """Compare a step of the disturbed run, `now`, with the same step of the baseline, `before`."""
         if before is None:
-            self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, "not done", "done")])
+            self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, undisturbed="not done", disturbed="done")])
             return
 
         # Numbers are traced as text, so no deviation is tolerated.
@@ -183,17 +197,19 @@ class _Tally:
         self.others |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
 
         if now.step == self.baseline.last_step:
-            labels = [one.record.parts.get(Part.WEIGHTS, {}).keys() for one in (before, now)]
-            self._unmatched |= labels[0] ^ labels[1]
+            baseline_labels = before.record.parts.get(Part.WEIGHTS, {}).keys()
+            disturbed_labels = now.record.parts.get(Part.WEIGHTS, {}).keys()
+            self._unmatched |= baseline_labels ^ disturbed_labels
 
     def _describe(self, change: ChangedValue, now: Step) -> Difference:
         name = change.name
-        was, value = (f"[{', '.join(one)}]" if isinstance(one, list) else str(one) for one in change[2:])
+        old = _format_value(change.before)
+        new = _format_value(change.now)
         if change.part is Part.WEIGHTS:
-            was, _, old_prints = was.partition(":")
-            value, _, new_prints = value.partition(":")
+            old, _, old_prints = old.partition(":")
+            new, _, new_prints = new.partition(":")
             name = self._name_tensors(name, old_prints, new_prints)
-        return Difference(change.part.value, name, now.step, now.rank, now.attempt, was, value)
+        return Difference(change.part.value, name, now.step, now.rank, now.attempt, undisturbed=old, disturbed=new)
 
     def _name_tensors(self, label: str, old_prints: str, new_prints: str) -> str:
         """Name the model's tensors that differ. The *prints* have a fingerprint of two characters for each tensor."""
@@ -216,12 +232,16 @@ class _Tally:
             yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unread), 3)}"
 
 
+def _format_value(value: step_records.Value) -> str:
+    return f"[{', '.join(value)}]" if isinstance(value, list) else str(value)
+
+
 def _missing(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Step]) -> Iterator[Difference]:
     """Yield steps that no rank ran. A step missed only by the failed rank is recovered from another's state."""
     done = {step.step for step in disturbed_steps}
     for step in baseline_steps:
         if step.step not in done:
-            yield Difference(STEPS, "", step.step, step.rank, 0, "done", "not done")
+            yield Difference(STEPS, "", step.step, step.rank, attempt=0, undisturbed="done", disturbed="not done")
 
 
 def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[FinalState]) -> Iterator[Difference]:
@@ -230,11 +250,11 @@ def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[Fi
     for end in baseline:
         other = last.get(end.rank)
         if other is None:
-            yield Difference(WEIGHTS, "", end.step, end.rank, 0, "final state", "none")
+            yield Difference(WEIGHTS, "", end.step, end.rank, attempt=0, undisturbed="final state", disturbed="none")
             continue
 
         for name in sorted({*end.state, *other.state}):
             was = end.state.get(name)
             now = other.state.get(name)
             if was != now or end.step != other.step:
-                yield Difference(WEIGHTS, name, other.step, end.rank, other.attempt, was, now)
+                yield Difference(WEIGHTS, name, other.step, end.rank, other.attempt, undisturbed=was, disturbed=now)

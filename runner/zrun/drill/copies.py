@@ -32,8 +32,9 @@ def is_folder(path: Path) -> bool:
 def tree(path: Path) -> Iterator[Path]:
     """Yield the path and everything below it, without following links."""
     yield path
-    for child in path.iterdir() if is_folder(path) else ():
-        yield from tree(child)
+    if is_folder(path):
+        for child in path.iterdir():
+            yield from tree(child)
 
 
 def copy(source: Path, target: Path) -> None:

@@ -67,7 +67,11 @@ class ExternalInjector:
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
         run = find_run(self._runs, traced.job)
-        pid = int((read_json(run.root / SUPERVISOR_FACTS).get(program) or {}).get("pid") or 0) if run else 0
+        if run is None:
+            return None
+
+        facts = read_json(run.root / SUPERVISOR_FACTS).get(program) or {}
+        pid = int(facts.get("pid") or 0)
         # The processes that serve a tool's launch were started for the tool's own run, which is beside it.
         return {"pid": pid} if pid and _kill_if_owned(pid, f"{self._runs}/") else None
 
@@ -81,15 +85,19 @@ class ExternalInjector:
     def _corrupt(self, fault: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
         """Corrupt the newest checkpoint once it reaches the fault's step, and kill a rank to force a resume."""
         run = find_run(self._runs, traced.job)
-        place = run.root / self._checkpoints if run is not None else Path()
-        good = [f for f in scan(place) if f.state == "complete"] if run is not None else []
-        pid = traced.pids.get((traced.attempt, fault.rank or 0), 0)
-        if not good or good[0].step < fault.step or not pid:
+        if run is None:
             return None
-        file = _flip_a_byte(place / good[0].path.name)
+
+        folder = run.root / self._checkpoints
+        newest = next((checkpoint for checkpoint in scan(folder) if checkpoint.state == "complete"), None)
+        pid = traced.pids.get((traced.attempt, fault.rank or 0), 0)
+        if newest is None or newest.step < fault.step or not pid:
+            return None
+
+        file = _flip_a_byte(folder / newest.path.name)
         if _kill_if_owned(pid, self._drill.to_json()):
-            return {"checkpoint": good[0].step, "file": str(file)}
-        _flip_a_byte(place / good[0].path.name)  # undo: the rank had already exited
+            return {"checkpoint": newest.step, "file": str(file)}
+        _flip_a_byte(folder / newest.path.name)  # undo: the rank had already exited
         return None
 
 

@@ -68,7 +68,8 @@ class ScheduledFault:
     step: int
 
     def __str__(self) -> str:
-        return f"{self.kind.name} {'' if self.rank is None else f'rank={self.rank} '}step={self.step}"
+        rank = "" if self.rank is None else f"rank={self.rank} "
+        return f"{self.kind.name} {rank}step={self.step}"
 
 
 DEFAULT: Final = (Fault(KINDS["kill"]), Fault(KINDS["raise"]))
@@ -90,9 +91,12 @@ def parse(text: str) -> Fault:
             f"--fault {text}: unknown fault {name!r}",
             f"did you mean {similar_names[0]}?" if similar_names else f"choose from {', '.join(KINDS)}",
         )
+    if not colon:
+        return Fault(kind)
+
     hint = f"for example {kind.name}:{'rank=1,' if kind.of_a_rank else ''}step=20"
     options: dict[str, int] = {}
-    for part in rest.split(",") if colon else ():
+    for part in rest.split(","):
         option = _OPTION.fullmatch(part.strip())
         if option is None or option[1] in options:
             raise UsageError(f"--fault {text}: invalid option {part.strip()!r}", hint)
@@ -137,11 +141,14 @@ def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int, after: int 
             raise UsageError(
                 f"--fault {fault.kind.name}: there is no step {step}", f"the undisturbed run had {steps} steps"
             )
-        rank = None if not fault.kind.of_a_rank else ranks - 1 if fault.rank is None else fault.rank
+
+        rank = None
+        if fault.kind.of_a_rank:
+            rank = ranks - 1 if fault.rank is None else fault.rank
         schedule.append(ScheduledFault(index, fault.kind, rank, step))
-    return [
-        replace(fault, number=number) for number, fault in enumerate(sorted(schedule, key=lambda fault: fault.step))
-    ]
+
+    schedule.sort(key=lambda fault: fault.step)
+    return [replace(fault, number=number) for number, fault in enumerate(schedule)]
 
 
 def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ...]:

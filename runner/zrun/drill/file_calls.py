@@ -141,6 +141,12 @@ _LOAD: Final = 0x20
 _JUMP_IF_EQUAL: Final = 0x15
 _JUMP_IF_ANY_BIT: Final = 0x45
 _RETURN: Final = 0x06
+
+# Offsets in struct seccomp_data, from which a filter loads
+_NUMBER_AT: Final = 0
+_ARCH_AT: Final = 4
+_ARGUMENTS_AT: Final = 16
+
 _REQUEST: Final = struct.Struct("=QII iIQ6Q")
 """Id, thread and flags, and then the call's number, architecture, address and arguments."""
 _RESPONSE: Final = struct.Struct("=QqiI")
@@ -245,11 +251,13 @@ def _filter(machine: _Machine) -> list[tuple[int, int, int, int]]:
     """Return the BPF program. An instruction is a code, how many to skip if true and if false, and an operand."""
     allow = (_RETURN, 0, 0, _ALLOW)
     notify = (_RETURN, 0, 0, _NOTIFY)
-    program = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, machine.audit_arch), allow, (_LOAD, 0, 0, 0)]
+
+    # Calls of another architecture have other numbers, and are not watched.
+    program = [(_LOAD, 0, 0, _ARCH_AT), (_JUMP_IF_EQUAL, 1, 0, machine.audit_arch), allow, (_LOAD, 0, 0, _NUMBER_AT)]
     for number, name in machine.calls.items():
         action = [notify]
         if name in _OPEN_FLAGS_AT:
-            load_flags = (_LOAD, 0, 0, 16 + 8 * _OPEN_FLAGS_AT[name])
+            load_flags = (_LOAD, 0, 0, _ARGUMENTS_AT + 8 * _OPEN_FLAGS_AT[name])
             action = [load_flags, (_JUMP_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
         program += [(_JUMP_IF_EQUAL, 0, len(action), number), *action]
     return [*program, allow]
@@ -273,8 +281,10 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
         if exchanges:
             yield Change.MOVE, path
             yield Change.REPLACE, path
+        elif flags is not None:
+            yield _change_by_open(flags), path
         else:
-            yield change if flags is None else _change_by_open(flags), path
+            yield change, path
 
 
 def _open_flags(call: str, thread: int, arguments: list[int]) -> int | None:

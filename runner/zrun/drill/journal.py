@@ -64,8 +64,10 @@ class Journal:
         self.changed_since: set[Path] = set()
         """What someone else has changed since the drill was killed."""
         self.is_undone = False
-        for entry in parse_objects(self.path.read_bytes().splitlines() if self.path.exists() else []):
-            self._apply(entry)
+
+        if self.path.exists():
+            for entry in parse_objects(self.path.read_bytes().splitlines()):
+                self._apply(entry)
 
     def add(self, **entry: Any) -> None:
         """Append an entry to the file, and apply it to the attributes. Raises OSError."""

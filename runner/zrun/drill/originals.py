@@ -181,9 +181,10 @@ class Originals:
             return
 
         if (name := self._names.get(_inode(status))) is None:  # undo.py would not find it, so the run gets a copy
-            self._record(beside := path.with_name(copies.TEMPORARY), Was.NEW)
-            self._copy(path, beside)
-            beside.replace(path)
+            temporary = path.with_name(copies.TEMPORARY)
+            self._record(temporary, Was.NEW)
+            self._copy(path, temporary)
+            temporary.replace(path)
             return
 
         content = below(self.journal.originals / "in-place", name)

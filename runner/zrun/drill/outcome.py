@@ -100,19 +100,32 @@ def _incidents(run: RunResult) -> list[dict[str, Any]]:
 
 def _incidents_of(outcome: Outcome, run: RunResult, claimed_ids: set[int]) -> list[dict[str, Any]]:
     """Return the incident of the fault's attempt. An outage has two, and a poisoned batch all that name it."""
-    left = [incident for incident in _incidents(run) if int(incident["id"]) not in claimed_ids]
+    unclaimed = [incident for incident in _incidents(run) if int(incident["id"]) not in claimed_ids]
     if batch := outcome.came.get("batch"):
-        return [incident for incident in left if incident.get("batch") == batch]
-    if outcome.fault.kind.name == "outage":
-        return [i for i in left if i.get("attempt", 0) - outcome.came["attempt"] in (0, 1) and not i["suspicion"]]
-    here = [incident for incident in left if incident.get("attempt") == outcome.came["attempt"]]
-    if not outcome.fault.kind.classes:
-        return [i for i in here if outcome.fault.kind.name == "preempt" and i["class"] == FaultClass.PREEMPTION]
-    here.sort(key=lambda incident: (bool(incident["suspicion"]), int(incident["id"])))
-    if here and not here[0]["suspicion"]:
-        return here[:1]
-    ended = [i for i in _incidents(run) if i.get("attempt") == outcome.came["attempt"] and not i["suspicion"]]
-    return ended[:1] or here[:1]
+        return [incident for incident in unclaimed if incident.get("batch") == batch]
+
+    kind = outcome.fault.kind
+    attempt = outcome.came["attempt"]
+    if kind.name == "outage":
+        return _confirmed([incident for incident in unclaimed if incident.get("attempt", 0) in (attempt, attempt + 1)])
+
+    candidates = [incident for incident in unclaimed if incident.get("attempt") == attempt]
+    if kind.name == "preempt":
+        return [incident for incident in candidates if incident["class"] == FaultClass.PREEMPTION]
+    if not kind.classes:
+        return []
+
+    candidates.sort(key=lambda incident: int(incident["id"]))
+    if confirmed := _confirmed(candidates):
+        return confirmed[:1]
+
+    # Another fault may have ended the same attempt and claimed its incident. A mere suspicion is the last choice.
+    shared = _confirmed([incident for incident in _incidents(run) if incident.get("attempt") == attempt])
+    return shared[:1] or candidates[:1]
+
+
+def _confirmed(incidents: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [incident for incident in incidents if not incident["suspicion"]]
 
 
 def _evaluate(outcome: Outcome, run: RunResult) -> None:
@@ -153,12 +166,13 @@ def _check_recovery(outcome: Outcome, run: RunResult) -> None:
     """Measure recovery in the attempt that followed the fault."""
     ended = [int(incident["attempt"]) for incident in outcome.incidents] or [int(outcome.came["attempt"])]
     following = max(ended) + 1
-    record: dict[str, Any] = next((a for a in run.verdict.get("attempts") or [] if a["attempt"] == following), {})
+    record = _attempt_record(run, following)
     outcome.resumed_from = record.get("resumed_from")
 
     first = run.traced.first_step(following)
     if first is None and record.get("outcome") == _FINISHED:  # only the final save remained
-        outcome.steps_lost, outcome.summary = 0, outcome.summary or f"attempt {following} had no steps left"
+        outcome.steps_lost = 0
+        outcome.summary = outcome.summary or f"attempt {following} had no steps left"
         return
     if not record and not outcome.incidents and run.finished:
         outcome.problem = outcome.problem or "the job finished before the fault took effect: choose an earlier step"
@@ -170,12 +184,18 @@ def _check_recovery(outcome: Outcome, run: RunResult) -> None:
     outcome.recovered_s = max(0.0, first.at - float(outcome.came["at"]))
     outcome.steps_lost = sum(_lost(run, attempt) for attempt in ended)
     if not outcome.summary:
-        ended_as = next((a.get("outcome") for a in run.verdict.get("attempts") or [] if a["attempt"] == ended[-1]), "")
+        ended_as = _attempt_record(run, ended[-1]).get("outcome")
         outcome.summary = f"attempt {ended[-1]} {ended_as or 'ended'}, attempt {following} resumed"
 
     damaged_step = outcome.came.get("checkpoint")
     if damaged_step is not None and (outcome.resumed_from or {}).get("step") == damaged_step:
         outcome.problem = outcome.problem or f"the damaged checkpoint of step {damaged_step} was loaded"
+
+
+def _attempt_record(run: RunResult, attempt: int) -> dict[str, Any]:
+    """Return what the verdict says about an attempt, or {} if there was no such attempt."""
+    records: list[dict[str, Any]] = run.verdict.get("attempts") or []
+    return next((record for record in records if record["attempt"] == attempt), {})
 
 
 def _lost(run: RunResult, attempt: int) -> int:

@@ -93,8 +93,11 @@ class _Reader:
         elif name in _CALL_SIZES:
             called, arguments, *_ = self._take(_CALL_SIZES[name])
             value = Outline(called.name, arguments)
-        elif name in {"GLOBAL", "STACK_GLOBAL"}:
-            value = Outline(argument.partition(" ")[2] if argument else self._take(2)[1])
+        elif name == "GLOBAL":  # its argument is "module name"
+            value = Outline(argument.partition(" ")[2])
+        elif name == "STACK_GLOBAL":
+            _module, global_name = self._take(2)
+            value = Outline(global_name)
         elif name in {"BINGET", "LONG_BINGET"}:
             value = self._memo[argument]
         elif name == "BINPERSID":

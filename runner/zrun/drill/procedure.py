@@ -57,12 +57,17 @@ class Procedure:
 
             outcomes = outcome.outcomes(schedule, disturbed)
             left_out_from = outcome.left_out_from(outcomes)
-            compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
+            # From a skipped batch on, the runs are meant to differ.
+            last_comparable_step = None if left_out_from is None else left_out_from - 1
+            compared = compare(baseline.traced, disturbed.traced, until=last_comparable_step)
             restores = compare_restores(baseline.traced, disturbed.traced)
 
             has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
-            saved = [self._files_of(run) for run in (baseline, disturbed) if has_same_steps]
-            files = compare_files(*saved) if saved else Check(why_not="the runs differ in their steps")
+            saved: list[SavedFiles] = []
+            files = Check(why_not="the runs differ in their steps")
+            if has_same_steps:
+                saved = [self._files_of(baseline), self._files_of(disturbed)]
+                files = compare_files(*saved)
 
             judge = partial(answer.answer, disturbed.traced, compared, finished=disturbed.finished, restores=restores)
             verdict = judge(None, files=files)
@@ -86,18 +91,18 @@ class Procedure:
             problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
 
         return Report(
-            self._folder,
-            baseline,
-            disturbed,
-            outcomes,
-            compared,
-            problems,
-            overrides,
-            left_out_from,
-            verdict,
-            control,
-            restores,
-            files,
+            folder=self._folder,
+            calm=baseline,
+            disturbed=disturbed,
+            outcomes=outcomes,
+            compared=compared,
+            problems=problems,
+            overrides=overrides,
+            left_out_from=left_out_from,
+            answer=verdict,
+            control=control,
+            restores=restores,
+            files=files,
         )
 
     def _files_of(self, run: RunResult) -> SavedFiles:
@@ -110,7 +115,9 @@ class Procedure:
         schedule: Sequence[faults.ScheduledFault] = (),
         overrides: Sequence[str] = (),
     ) -> RunResult:
-        run = runs.Run(self._request, self._folder, name, self._follow, schedule, overrides, baseline)
+        run = runs.Run(
+            self._request, self._folder, name, self._follow, faults=schedule, overrides=overrides, baseline=baseline
+        )
         if not self._request.protects_files:
             return run.run()
         with protection.protected(self._folder, name, self._request.caches) as start:

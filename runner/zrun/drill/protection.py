@@ -205,7 +205,8 @@ def _end_descendants() -> None:
     kill_at = time.monotonic() + _LEFTOVERS_S
     give_up_at = kill_at + _LEFTOVERS_S  # on storage that does not answer
     while (survivors := psutil.Process().children(recursive=True)) and time.monotonic() < give_up_at:
-        for process in survivors if time.monotonic() > kill_at else ():
-            with suppress(psutil.Error):
-                process.kill()
+        if time.monotonic() > kill_at:
+            for process in survivors:
+                with suppress(psutil.Error):
+                    process.kill()
         psutil.wait_procs(survivors, timeout=0.05)

@@ -79,18 +79,22 @@ def heading(report: Report) -> list[str]:
 
 def rows(report: Report) -> list[list[str]]:
     """Return one table row per fault, with the columns of HEAD."""
+    return [_row(outcome) for outcome in report.outcomes]
+
+
+def _row(outcome: Outcome) -> list[str]:
+    summary = outcome.summary
+    if not summary:
+        summary = f"NOT SURVIVED: {outcome.problem}" if outcome.problem else "-"
+
+    source = outcome.resumed_from
     return [
-        [
-            str(one.fault),
-            _seconds(one.detected_s),
-            _seconds(one.recovered_s),
-            "-" if one.steps_lost is None else str(one.steps_lost),
-            "-" if one.resumed_from is None else f"{one.resumed_from['tier']}, step {one.resumed_from['step']}",
-            truncate(
-                " ".join((one.summary or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")).split()), _WIDTH
-            ),
-        ]
-        for one in report.outcomes
+        str(outcome.fault),
+        _seconds(outcome.detected_s),
+        _seconds(outcome.recovered_s),
+        "-" if outcome.steps_lost is None else str(outcome.steps_lost),
+        "-" if source is None else f"{source['tier']}, step {source['step']}",
+        truncate(" ".join(summary.split()), _WIDTH),
     ]
 
 
@@ -129,7 +133,9 @@ def format_summary(report: Report) -> list[str]:
 
 
 def _name_checks(report: Report) -> dict[str, Check]:
-    return ({"restored state": report.restores} if report.outcomes else {}) | {"saved files": report.files}
+    if not report.outcomes:  # without faults, nothing is restored
+        return {"saved files": report.files}
+    return {"restored state": report.restores, "saved files": report.files}
 
 
 def list_unseen(report: Report) -> list[str]:
@@ -144,8 +150,10 @@ def list_unseen(report: Report) -> list[str]:
 
 
 def _describe_unseen(report: Report) -> str:
-    *unseen, always = list_unseen(report)
-    return f"; not compared: {f'{format_list(unseen, _SHOWN)}, and ' if unseen else ''}{always}"
+    *unseen, last = list_unseen(report)
+    if not unseen:
+        return f"; not compared: {last}"
+    return f"; not compared: {format_list(unseen, _SHOWN)}, and {last}"
 
 
 def _describe_pass(report: Report) -> str:
@@ -206,7 +214,9 @@ def _explain(report: Report) -> list[str]:
 
 
 def _seconds(value: float | None) -> str:
-    return "-" if value is None else f"{value:.2f}s" if value < 10 else f"{value:.0f}s"
+    if value is None:
+        return "-"
+    return f"{value:.2f}s" if value < 10 else f"{value:.0f}s"
 
 
 def as_json(report: Report) -> dict[str, Any]:

@@ -25,20 +25,26 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
     left_out: set[str] = set()
     for attempt, rank in sorted(disturbed.pids):
         values = list(_first_values(before_updates, attempt, rank, disturbed.resumed_at(attempt)))
-        if values:  # such as an average that the script creates only after its first step
-            had = after_updates.get((attempt - 1, rank, values[0][0] - 1), {})
-            left_out |= had.keys() - {name for _, name, _ in values}
+        if values:
+            # The resumed rank may lack a value, such as an average that the script creates only after its first step.
+            first_step, _, _ = values[0]
+            previous_state = after_updates.get((attempt - 1, rank, first_step - 1), {})
+            left_out |= previous_state.keys() - {name for _, name, _ in values}
 
         for step, name, value in values:
             states = [before_updates.get((earlier, rank, step)) for earlier in range(1, attempt)]
             if name in unchanged.get((rank, step), ()):
                 states += [after_updates.get((earlier, rank, step - 1)) for earlier in range(1, attempt)]
             earlier_values = [state[name] for state in states if state and name in state]
-            check.compared += bool(earlier_values)
             if not earlier_values:
                 left_out.add(name)
-            elif value not in earlier_values:
-                check.differences.append(Difference(WEIGHTS, name, step, rank, attempt, earlier_values[-1], value))
+                continue
+
+            check.compared += 1
+            if value not in earlier_values:
+                check.differences.append(
+                    Difference(WEIGHTS, name, step, rank, attempt, undisturbed=earlier_values[-1], disturbed=value)
+                )
 
     check.left_out = [f"the restored {name}" for name in sorted(left_out)]
     return check
@@ -51,17 +57,24 @@ def _first_values(
 
     A GAN's second optimizer has that update in the following step.
     """
-    steps = sorted(key[2] for key in states if key[:2] == (attempt, rank) and resumed_at and key[2] >= resumed_at)
+    if not resumed_at:
+        return
+
+    steps = sorted(
+        step for of_attempt, of_rank, step in states if of_attempt == attempt and of_rank == rank and step >= resumed_at
+    )
     for step in steps[:2]:
-        values = states[attempt, rank, step].items()
-        yield from ((step, name, value) for name, value in values if step == steps[0] or OTHER_UPDATE in name)
+        for name, value in states[attempt, rank, step].items():
+            if step == steps[0] or OTHER_UPDATE in name:
+                yield step, name, value
 
 
 def _unchanged_between_steps(baseline: RunTrace) -> dict[tuple[int, int], set[str]]:
     """Return, by rank and step, the names of what the script leaves alone from the previous update until that one."""
     before_updates = baseline.before_updates()
-    return {
-        (record.rank, record.step + 1): {name for name, _ in record.state.items() & following.items()}
-        for record in baseline.steps
-        if (following := before_updates.get((record.attempt, record.rank, record.step + 1)))
-    }
+    unchanged = {}
+    for record in baseline.steps:
+        next_step = record.step + 1
+        if next_state := before_updates.get((record.attempt, record.rank, next_step)):
+            unchanged[record.rank, next_step] = {name for name, _ in record.state.items() & next_state.items()}
+    return unchanged

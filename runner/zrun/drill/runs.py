@@ -187,17 +187,22 @@ class Run:
             traced.add_samples(run)
         if self._request.steps:
             traced.cut(self._request.steps)
-        came = {fault.number: self._drill.came / f"{fault.number}.json" for fault in self._faults}
+
+        events = []
+        if run is not None and run.events.exists():
+            events = list(parse_objects(run.events.read_bytes().splitlines()))
+        injection_files = {fault.number: self._drill.came / f"{fault.number}.json" for fault in self._faults}
+
         return RunResult(
-            self._name,
-            code,
-            seconds,
-            traced,
-            self._log,
-            run,
-            read_json(run.verdict) if run else {},
-            list(parse_objects(run.events.read_bytes().splitlines())) if run and run.events.exists() else [],
-            {number: read_json(path) for number, path in came.items() if path.exists()},
+            name=self._name,
+            code=code,
+            seconds=seconds,
+            traced=traced,
+            log=self._log,
+            run=run,
+            verdict=read_json(run.verdict) if run else {},
+            events=events,
+            came={number: read_json(path) for number, path in injection_files.items() if path.exists()},
             too_long=not in_time,
             ended_early=self._ended_early,
             trainings=len(self._traces.trainings()),

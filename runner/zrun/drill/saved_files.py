@@ -53,10 +53,14 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
         check.compared += 1
         if before.keys() != now.keys():
             check.left_out.append(f"the tensors that only one {_shorten(path)} has")
-        if names := [name for name in before if now.get(name, before[name]) != before[name]]:
+        names = [name for name in before if name in now and now[name] != before[name]]
+        if names:
+            # The only array of a .npy file has no name.
             name = f"{_shorten(path)} ({format_list(names, 3)})" if names[0] else _shorten(path)
             step = min(steps, default=first.last_step)
-            check.differences.append(Difference(FILES, name, step, 0, 0, before[names[0]], now[names[0]]))
+            check.differences.append(
+                Difference(FILES, name, step, rank=0, attempt=0, undisturbed=before[names[0]], disturbed=now[names[0]])
+            )
 
     check.left_out += sorted(map(_shorten, left_out))
     return check

@@ -97,16 +97,28 @@ def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
     queue = deque([("", root)])
     while queue:
         path, value = queue.popleft()
-        arguments = value.arguments if isinstance(value, Outline) else ()
+        arguments: tuple[Any, ...] = value.arguments if isinstance(value, Outline) else ()
         if arguments and isinstance(arguments[0], Reference):
             # torch pickles a tensor as a call whose arguments begin with its storage, offset, shape and strides.
             _, kind, key, _, elements = arguments[0].value
             if kind.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
-                yield path.lstrip("/"), _Tensor(_Storage(key, elements), *arguments[1 : len(_Tensor._fields)])
+                _, offset, shape, strides, *_ = arguments
+                yield path.lstrip("/"), _Tensor(_Storage(key, elements), offset, shape, strides)
         elif isinstance(value, (dict, list, tuple, Outline)) and id(value) not in seen:
             seen.add(id(value))
-            items = value.contents if isinstance(value, Outline) else value
-            pairs = items.items() if isinstance(items, dict) else enumerate(items)
-            queue += ((f"{path}/{key}", item) for key, item in pairs if isinstance(key, (str, int)))
+            queue += _children(path, value)
+
+
+def _children(path: str, container: Any) -> Iterator[tuple[str, Any]]:
+    """Yield what a container or an object holds, each with its own path."""
+    contents = container.contents if isinstance(container, Outline) else container
+    pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
+    for key, child in pairs:
+        if isinstance(key, (str, int)):
+            yield f"{path}/{key}", child
+
+    if isinstance(container, Outline):
+        for index, argument in enumerate(container.arguments):
             # The first argument is the value itself, such as a parameter's tensor.
-            queue += ((f"{path}/({at})" if at else path, item) for at, item in enumerate(arguments))
+            argument_path = f"{path}/({index})" if index else path
+            yield argument_path, argument

@@ -150,14 +150,19 @@ class RunTrace:
             self.tensors |= line["tensors"]
             self.unread.update(line["unread"])
         elif "losses_of" in line:
-            losses = self._losses.setdefault((attempt, rank, int(line["losses_of"])), {})
-            for name, value in line["losses"].items():
-                earlier = sum(known.partition(" #")[0] == name for known in losses)  # of other micro-batches
-                losses[f"{name} #{earlier + 1}" if earlier else name] = value
+            self._take_losses(line, attempt, rank)
         elif "before" in line:
             self._before.setdefault((attempt, rank, int(line["before"])), {}).update(line["state"])
         elif "step" in line:
             self._take_step(line, attempt, rank)
+
+    def _take_losses(self, line: dict[str, Any], attempt: int, rank: int) -> None:
+        """Record a step's losses. Those of further micro-batches are named `NAME #2`, `NAME #3` and so on."""
+        losses = self._losses.setdefault((attempt, rank, int(line["losses_of"])), {})
+        for name, value in line["losses"].items():
+            count = sum(known_name.partition(" #")[0] == name for known_name in losses)
+            unique_name = f"{name} #{count + 1}" if count else name
+            losses[unique_name] = value
 
     def _take_step(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         number = int(line["step"])
@@ -185,7 +190,7 @@ class RunTrace:
 
     def add_samples(self, run: RunFolder) -> None:
         """Give the steps their samples, from the records that every job keeps."""
-        records = {key: RankRecord.read(run.batch_records(key[0]), key[1]) for key in self.pids}
+        records = {(attempt, rank): RankRecord.read(run.batch_records(attempt), rank) for attempt, rank in self.pids}
         for step in self.steps:
             if Part.SAMPLES not in step.record.parts:  # a Session names its batches
                 step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.counted)}})

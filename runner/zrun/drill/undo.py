@@ -38,9 +38,10 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
 
     if not problems:
         _delete_originals(journal)
-    for folder, time in journal.folder_times.items() if not after_kill else ():
-        with suppress(OSError):
-            os.utime(folder, ns=(folder.stat().st_atime_ns, time))
+    if not after_kill:
+        for folder, time in journal.folder_times.items():
+            with suppress(OSError):
+                os.utime(folder, ns=(folder.stat().st_atime_ns, time))
     if after_kill or not problems:
         journal.path.unlink(missing_ok=True)
     return problems
@@ -154,7 +155,8 @@ def _move_aside(path: Path, aside: Path) -> None:
 
     A file that has a name elsewhere is left out. It may be one of the user's, which the run has renamed.
     """
-    if not copies.rename(path, place := below(aside, path)):
+    place = below(aside, path)
+    if not copies.rename(path, place):
         copies.delete(path)
         return
 

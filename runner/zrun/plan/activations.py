@@ -53,14 +53,21 @@ class Activations:
 def estimate_activations(shape: Shape, checkpointing: str) -> Activations:
     """Estimate one sample's activations and logits. Full checkpointing keeps layer inputs plus one whole layer."""
     attention_layers = shape.layers - shape.deltanet_layers
-    each = ([attention_layer(shape)] if attention_layers else []) + (
-        [deltanet_layer(shape)] if shape.deltanet_layers else []
-    )
+    layer_sizes = []
+    if attention_layers:
+        layer_sizes.append(attention_layer(shape))
+    if shape.deltanet_layers:
+        layer_sizes.append(deltanet_layer(shape))
+    largest_layer = max(layer_sizes)
+
     if checkpointing == "full":
-        layers_bytes = shape.layers * shape.item_bytes * shape.hidden + max(each)
+        layers_bytes = shape.layers * shape.item_bytes * shape.hidden + largest_layer
     else:
         layers_bytes = attention_layers * attention_layer(shape) + shape.deltanet_layers * deltanet_layer(shape)
-    return Activations(shape.sequence * (layers_bytes + _output_layers(shape)), shape.sequence * max(each))
+    return Activations(
+        per_sample=shape.sequence * (layers_bytes + _output_layers(shape)),
+        working_per_sample=shape.sequence * largest_layer,
+    )
 
 
 def attention_layer(shape: Shape) -> float:
@@ -69,42 +76,41 @@ def attention_layer(shape: Shape) -> float:
     With a plain MLP, dropout, quadratic attention and 16 bits this is 34 h + 5 a s (Korthikanti et al. 2022).
     """
     item_bytes = shape.item_bytes
-    s = shape
-    kv = (s.kv_heads or s.heads) * s.width
-    q = s.heads * s.width
-    saved = (
-        item_bytes * s.hidden + item_bytes * (q + 2 * kv) + item_bytes * q
-    )  # input of the projections, q, k, v, input of the output projection
-    if s.flash:
-        saved += 4 * s.heads  # log-sum-exp of each row
+    kv_width = (shape.kv_heads or shape.heads) * shape.width
+    q_width = shape.heads * shape.width
+
+    saved = item_bytes * shape.hidden  # input of the projections
+    saved += item_bytes * (q_width + 2 * kv_width)  # q, k, v
+    saved += item_bytes * q_width  # input of the output projection
+    if shape.flash:
+        saved += 4 * shape.heads  # log-sum-exp of each row
     else:
-        saved += item_bytes * s.heads * s.sequence  # softmax's output
-        if s.dropout:
-            saved += (item_bytes + 1) * s.heads * s.sequence  # dropout's output and mask
-    return saved + _rest_of_layer(s)
+        saved += item_bytes * shape.heads * shape.sequence  # softmax's output
+        if shape.dropout:
+            saved += (item_bytes + 1) * shape.heads * shape.sequence  # dropout's output and mask
+    return saved + _rest_of_layer(shape)
 
 
 def deltanet_layer(shape: Shape) -> float:
     """Return bytes per token in the chunked form (Yang et al. 2024), which stores one state per chunk."""
     item_bytes = shape.item_bytes
-    s = shape
-    wide = s.heads * s.width
-    saved = item_bytes * s.hidden  # input of the projections
-    saved += 2 * item_bytes * 3 * wide  # inputs of the short convolution and of its SiLU
-    saved += item_bytes * 3 * wide  # q, k (of unit length), v
-    saved += 2 * 4 * s.heads  # decay and beta in fp32
-    saved += item_bytes * s.heads * CHUNK  # the solved triangular system of the chunk
-    saved += item_bytes * s.heads * s.width * s.width / CHUNK  # the state before each chunk
-    saved += 3 * item_bytes * wide  # output of the rule, its gate, the product
-    return saved + _rest_of_layer(s)
+    heads_width = shape.heads * shape.width
+
+    saved = item_bytes * shape.hidden  # input of the projections
+    saved += 2 * item_bytes * 3 * heads_width  # inputs of the short convolution and of its SiLU
+    saved += item_bytes * 3 * heads_width  # q, k (of unit length), v
+    saved += 2 * 4 * shape.heads  # decay and beta in fp32
+    saved += item_bytes * shape.heads * CHUNK  # the solved triangular system of the chunk
+    saved += item_bytes * shape.heads * shape.width * shape.width / CHUNK  # the state before each chunk
+    saved += 3 * item_bytes * heads_width  # output of the rule, its gate, the product
+    return saved + _rest_of_layer(shape)
 
 
 def _rest_of_layer(shape: Shape) -> float:
     """Return bytes per token for the inputs of two norms, the MLP and the dropout masks."""
     item_bytes = shape.item_bytes
-    mlp = item_bytes * shape.hidden + item_bytes * shape.mlp_width * (
-        4 if shape.gated else 2
-    )  # gated: gate, its SiLU, value, product
+    mlp_tensors = 4 if shape.gated else 2  # gated: gate, its SiLU, value, product
+    mlp = item_bytes * shape.hidden + item_bytes * shape.mlp_width * mlp_tensors
     return 2 * item_bytes * shape.hidden + mlp + (2 * shape.hidden if shape.dropout else 0)
 
 

@@ -69,18 +69,30 @@ def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
     local = int(output["local"])
     nodes = int(output["nodes"])
     sizes = [(op, size) for op in output["ops"] for size in output["sizes"]]
-    rows = {
-        kind: [
-            {"link": kind, "op": op, "bytes": size, "seconds": took}
-            for (op, size), took in zip(sizes, output[kind], strict=bool(output[kind]))
+
+    def rows_of(link: str) -> list[dict[str, Any]]:
+        times_s = output[link]  # empty if that link was not measured
+        return [
+            {"link": link, "op": op, "bytes": size, "seconds": seconds}
+            for (op, size), seconds in zip(sizes, times_s, strict=bool(times_s))
         ]
-        for kind in ("intra", "inter")
-    }
-    intra, hop = fit_link(rows["intra"], local) if rows["intra"] else (0.0, 0.0)
-    inter, far_hop = fit_link(rows["inter"], nodes) if rows["inter"] else (0.0, 0.0)
-    now = current_timestamp(timespec="seconds")
+
+    intra_rows = rows_of("intra")
+    inter_rows = rows_of("inter")
+    intra, latency_intra_s = fit_link(intra_rows, local) if intra_rows else (0.0, 0.0)
+    inter, latency_inter_s = fit_link(inter_rows, nodes) if inter_rows else (0.0, 0.0)
+
     return Measurement(
-        host, now, output["backend"], local, intra, hop, rows["intra"] + rows["inter"], nodes, inter * local, far_hop
+        host=host,
+        measured_at=current_timestamp(timespec="seconds"),
+        backend=output["backend"],
+        ranks=local,
+        intra=intra,
+        latency_intra_s=latency_intra_s,
+        rows=intra_rows + inter_rows,
+        nodes=nodes,
+        inter=inter * local,
+        latency_inter_s=latency_inter_s,
     )
 
 
@@ -90,7 +102,9 @@ def measure(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Me
     `env` must let `python` import zrun.worker. Raises the errors of `subprocesses.run`.
     """
     hint = f"it needs torch in {python} and resources for {ranks} processes"
-    output = subprocesses.run_ranks(python, ranks, BENCHMARK_ARGS, workdir, env, "the collective benchmark", hint)
+    output = subprocesses.run_ranks(
+        python, ranks, BENCHMARK_ARGS, workdir, env, what="the collective benchmark", hint=hint
+    )
     return parse_measurement(output, socket.gethostname())
 
 
@@ -103,7 +117,7 @@ def measure_wraps(
         f"{model} and {loss} are imported in {workdir} with {python}; the loss must create its input on the default "
         "device"
     )
-    return dict(subprocesses.run_ranks(python, ranks, trial, workdir, env, "the wrap policy benchmark", hint))
+    return dict(subprocesses.run_ranks(python, ranks, trial, workdir, env, what="the wrap policy benchmark", hint=hint))
 
 
 def save_measurement(path: Path, measurement: Measurement) -> None:

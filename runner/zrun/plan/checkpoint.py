@@ -50,13 +50,14 @@ def estimate_checkpoint(model: Model, recipe: Recipe, world: int, storage: Stora
     """Estimate a checkpoint's cost. Ranks write equal shares, because zrun divides replicated tensors among them."""
     weights = model.params * recipe.parameter_bytes
     total = weights + model.trainable * recipe.optimizer_bytes
+    transfer_s = total / storage.rate if storage.rate else None
     return CheckpointCost(
-        total,
-        total / world,
-        weights,
-        total / storage.rate if storage.rate else None,
-        total / storage.rate if storage.rate else None,
-        total / world / storage.staging if storage.staging else None,
+        bytes=total,
+        bytes_per_rank=total / world,
+        weights_bytes=weights,
+        save_s=transfer_s,
+        load_s=transfer_s,
+        staging_s=total / world / storage.staging if storage.staging else None,
     )
 
 

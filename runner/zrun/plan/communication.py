@@ -136,42 +136,60 @@ def estimate_cost(collective: Collective, links: Links, routing: str) -> Cost:
     In a flat ring, 1 / `local` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
     within each.
     """
+    if routing == "hierarchical" and collective.ring.local > 1 and collective.ring.nodes > 1:
+        return _hierarchical_cost(collective, links)
+    return _flat_cost(collective, links)
+
+
+def _hierarchical_cost(collective: Collective, links: Links) -> Cost:
+    """Return the cost of two rings that run in turn, so that their times add up."""
     ring = collective.ring
     rounds = ROUNDS[collective.op]
-    if routing == "hierarchical" and ring.local > 1 and ring.nodes > 1:
-        intra = rounds * collective.bytes * (ring.local - 1) / ring.local
-        inter = rounds * collective.bytes * (ring.nodes - 1) / ring.size
-        hops = (rounds * (ring.local - 1), rounds * (ring.nodes - 1))
-        in_s, out_s = _seconds(collective, links, intra, inter * ring.local, hops)
-        return Cost(intra, inter, None if in_s is None or out_s is None else in_s + out_s, out_s or 0.0)
+    intra = rounds * collective.bytes * (ring.local - 1) / ring.local
+    inter = rounds * collective.bytes * (ring.nodes - 1) / ring.size
+
+    intra_s = _intra_node_s(collective, links, intra, hops=rounds * (ring.local - 1))
+    inter_s = _inter_node_s(collective, links, inter * ring.local, hops=rounds * (ring.nodes - 1))
+    seconds = None if intra_s is None or inter_s is None else intra_s + inter_s
+    return Cost(intra, inter, seconds, inter_s or 0.0)
+
+
+def _flat_cost(collective: Collective, links: Links) -> Cost:
+    """Return the cost of one ring through all ranks, whose slowest link sets the time."""
+    ring = collective.ring
+    rounds = ROUNDS[collective.op]
+    spans_nodes = ring.nodes > 1
     total = rounds * collective.bytes * (ring.size - 1) / ring.size
-    inter = total / ring.local if ring.nodes > 1 else 0.0
+    inter = total / ring.local if spans_nodes else 0.0
     intra = total - inter
-    steps = rounds * (ring.size - 1)
-    hops = (0, steps) if ring.nodes > 1 else (steps, 0)
-    in_s, out_s = _seconds(collective, links, total if ring.local > 1 else 0.0, total if ring.nodes > 1 else 0.0, hops)
-    seconds = None if in_s is None or out_s is None else max(in_s, out_s)
-    return Cost(intra, inter, seconds, out_s if out_s is not None and seconds == out_s else 0.0)
+
+    # If the ring spans nodes, each of its hops waits for a link between two of them.
+    hops = rounds * (ring.size - 1)
+    intra_hops = 0 if spans_nodes else hops
+    intra_s = _intra_node_s(collective, links, total, intra_hops) if ring.local > 1 else 0.0
+    inter_s = _inter_node_s(collective, links, total, hops) if spans_nodes else 0.0
+    if intra_s is None or inter_s is None:
+        return Cost(intra, inter, seconds=None, inter_s=0.0)
+    return Cost(intra, inter, seconds=max(intra_s, inter_s), inter_s=inter_s if inter_s >= intra_s else 0.0)
 
 
-def _seconds(
-    collective: Collective, links: Links, past_rank: float, past_node: float, hops: tuple[int, int]
-) -> tuple[float | None, float | None]:
-    """Return (intra-node, inter-node) seconds. `past_node` is one group's bytes on the node's shared adapters."""
-    inside: float | None = 0.0
-    between: float | None = 0.0
-    if past_rank:
-        inside = (
-            None
-            if links.intra is None
-            else past_rank / links.intra + collective.calls * hops[0] * links.latency_intra_s
-        )
-    if past_node:
-        shared = past_node * collective.ring.side_by_side
-        between = (
-            None if links.inter is None else shared / links.inter + collective.calls * hops[1] * links.latency_inter_s
-        )
-    return inside, between
+def _intra_node_s(collective: Collective, links: Links, rank_bytes: float, hops: int) -> float | None:
+    """Return the time in which one rank sends these bytes within its node, or None if the bandwidth is unknown."""
+    if not rank_bytes:
+        return 0.0
+    if links.intra is None:
+        return None
+    return rank_bytes / links.intra + collective.calls * hops * links.latency_intra_s
+
+
+def _inter_node_s(collective: Collective, links: Links, group_bytes: float, hops: int) -> float | None:
+    """Return the time in which all of a node's groups each send these bytes, or None if the bandwidth is unknown."""
+    if not group_bytes:
+        return 0.0
+    if links.inter is None:
+        return None
+    node_bytes = group_bytes * collective.ring.side_by_side
+    return node_bytes / links.inter + collective.calls * hops * links.latency_inter_s
 
 
 def total_cost(collectives: Sequence[Collective], links: Links, routing: str) -> Cost:

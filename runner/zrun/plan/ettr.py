@@ -73,10 +73,10 @@ def closed_form(interval_s: float, failure_model: FailureModel) -> float:
     """Return (1 - (R + t/2) / M) / (1 + d/t), the small-loss approximation of Kokolis et al. 2025, for comparison."""
     if math.isinf(failure_model.mttf_s) or interval_s <= 0:
         return ettr(interval_s, failure_model)
-    return max(
-        0.0,
-        (1 - (failure_model.down_s + interval_s / 2) / failure_model.mttf_s) / (1 + failure_model.stall_s / interval_s),
-    )
+
+    lost_share = (failure_model.down_s + interval_s / 2) / failure_model.mttf_s
+    stall_share = failure_model.stall_s / interval_s
+    return max(0.0, (1 - lost_share) / (1 + stall_share))
 
 
 def best_interval_s(failure_model: FailureModel, *, at_least_s: float = 0.0) -> float:

@@ -38,7 +38,9 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
         need = f"{used['label']} needs {format_gb(used['peak_bytes'])} GB of {capacity}"
         if used["fits"] == "no":
             return [f"it will run out of memory: {need}{advice}"]
-        return [f"memory will be tight: {need}, which leaves too little for fragmentation"] * (used["fits"] == "barely")
+        if used["fits"] == "barely":
+            return [f"memory will be tight: {need}, which leaves too little for fragmentation"]
+        return []
 
     smallest = min(plan["choices"], key=lambda row: int(row["peak_bytes"]))
     if smallest["fits"] == "no":
@@ -47,12 +49,8 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
 
     ddp = find_row(plan, "ddp")
     if ddp is not None and ddp["fits"] == "no" and any(row["fits"] == "yes" for row in plan["choices"]):
-        return [
-            (
-                f"this model fits only if it is sharded: ddp needs {format_gb(ddp['peak_bytes'])} GB of "
-                f"{capacity}{advice}"
-            )
-        ]
+        need = f"ddp needs {format_gb(ddp['peak_bytes'])} GB of {capacity}"
+        return [f"this model fits only if it is sharded: {need}{advice}"]
     return []
 
 
@@ -99,12 +97,14 @@ def format_comparison(comparison: Mapping[str, Any]) -> list[str]:
     """Format the comparison for `zrun describe`."""
     peak = comparison["peak_bytes"]
     step = comparison["step_s"]
-    planned = "" if peak["planned"] is None else f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
-    if peak["planned"] is not None and peak["measured"] > _MAX_COMPARABLE_RATIO * peak["planned"]:
-        planned = ""
-    floor = (
-        "" if step["planned_floor"] is None else f", planned at least {format_short_duration(step['planned_floor'])}"
-    )
+
+    planned = ""
+    if peak["planned"] is not None and peak["measured"] <= _MAX_COMPARABLE_RATIO * peak["planned"]:
+        planned = f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
+    floor = ""
+    if step["planned_floor"] is not None:
+        floor = f", planned at least {format_short_duration(step['planned_floor'])}"
+
     return [
         f"strategy {comparison['choice'] or 'unknown'}, attempt {comparison['attempt']}",
         f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {comparison['rank']}){planned}",

@@ -72,9 +72,16 @@ class PeakMemory:
     def total(self) -> float:
         """The peak in bytes. Without accumulation, gradients replace activations, so only the larger counts."""
         activations = self.activations or 0.0
-        meeting = self.gradients + activations if self.accumulated else max(self.gradients, activations)
-        backward = meeting + self.gathered + self.unit_gradients + self.temporaries + self.working
-        return self.parameters + self.optimizer + max(backward, self.gradients + self.optimizer_step)
+        if self.accumulated:
+            gradients_and_activations = self.gradients + activations
+        else:
+            gradients_and_activations = max(self.gradients, activations)
+
+        during_backward = (
+            gradients_and_activations + self.gathered + self.unit_gradients + self.temporaries + self.working
+        )
+        during_update = self.gradients + self.optimizer_step
+        return self.parameters + self.optimizer + max(during_backward, during_update)
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -96,9 +103,9 @@ def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> Persist
     if choice.secondary:
         parameters += model.params * recipe.gather_bytes / choice.secondary
     return PersistentMemory(
-        parameters,
-        model.trainable * recipe.gradient_bytes / (group if strategy.gradients else 1),
-        model.trainable * recipe.optimizer_bytes / (group if strategy.optimizer else 1),
+        parameters=parameters,
+        gradients=model.trainable * recipe.gradient_bytes / (group if strategy.gradients else 1),
+        optimizer=model.trainable * recipe.optimizer_bytes / (group if strategy.optimizer else 1),
     )
 
 
@@ -111,25 +118,30 @@ def estimate_peak(
     micro_batch: int,
 ) -> PeakMemory:
     """Estimate the peak, which occurs in the largest unit's backward pass or in the optimizer step."""
-    gathered, gradients, copies = _transients(choice, model, recipe, options)
-    if choice.strategy.optimizer and choice.strategy.gradients and options.sync == "last" and options.accumulate > 1:
-        copies += model.trainable * recipe.reduce_bytes  # full gradients are held until the last backward
-    learning = model.trainable / (choice.shard_group if choice.strategy.optimizer else 1)
-    step = learning * recipe.widest_moment_bytes if options.optimizer == "foreach" else 0.0
-    if not choice.strategy.gradients:
-        step += copies  # DDP's buckets stay
+    strategy = choice.strategy
+    gathered, unit_gradients, buffers = _transients(choice, model, recipe, options)
+    defers_reduction = options.sync == "last" and options.accumulate > 1
+    if strategy.optimizer and strategy.gradients and defers_reduction:
+        buffers += model.trainable * recipe.reduce_bytes  # full gradients are held until the last backward
+
+    # A foreach optimizer updates all its parameters at once, with a temporary value for each.
+    updated_params = model.trainable / (choice.shard_group if strategy.optimizer else 1)
+    optimizer_step = updated_params * recipe.widest_moment_bytes if options.optimizer == "foreach" else 0.0
+    if not strategy.gradients:
+        optimizer_step += buffers  # DDP's buckets stay
+
     state = estimate_persistent(choice, model, recipe)
     return PeakMemory(
-        state.parameters,
-        state.gradients,
-        state.optimizer,
-        gathered,
-        gradients,
-        copies,
-        activations.bytes(micro_batch) if activations else None,
-        activations.working_per_sample * micro_batch if activations else 0.0,
-        step,
-        options.accumulate > 1,
+        parameters=state.parameters,
+        gradients=state.gradients,
+        optimizer=state.optimizer,
+        gathered=gathered,
+        unit_gradients=unit_gradients,
+        temporaries=buffers,
+        activations=activations.bytes(micro_batch) if activations else None,
+        working=activations.working_per_sample * micro_batch if activations else 0.0,
+        optimizer_step=optimizer_step,
+        accumulated=options.accumulate > 1,
     )
 
 
@@ -141,21 +153,35 @@ def _transients(choice: Choice, model: Model, recipe: Recipe, options: TrainingO
     not depend on them are counted.
     """
     strategy = choice.strategy
-    if not strategy.gradients:
-        return 0.0, 0.0, model.trainable * recipe.gradient_bytes if options.ddp_buckets == "copy" else 0.0
-    if not strategy.parameters:
-        return 0.0, 0.0, 2.0 * min(BUCKET_ELEMENTS, model.trainable) * recipe.reduce_bytes
+    if not strategy.gradients:  # DDP and ZeRO-1
+        buckets = model.trainable * recipe.gradient_bytes if options.ddp_buckets == "copy" else 0.0
+        return 0.0, 0.0, buckets
+    if not strategy.parameters:  # ZeRO-2
+        buckets = 2.0 * min(BUCKET_ELEMENTS, model.trainable) * recipe.reduce_bytes
+        return 0.0, 0.0, buckets
+
     root = model.root if model.units else Unit(0, 0)
-    root_gradients = root.trainable * recipe.gather_bytes
-    sent = max((one.trainable for one in (*model.units, root)), default=0) * recipe.reduce_bytes
-    pairs = [
-        ((one.params + before.params) * recipe.gather_bytes, one.trainable * recipe.gather_bytes)
-        for before, one in zip((Unit(0, 0), *model.units), model.units, strict=False)
-    ]
-    gathered, gradient = max(pairs, key=sum, default=(0.0, 0.0))
-    if not strategy.gathers_by_unit:
-        return model.params * recipe.gather_bytes, gradient + root_gradients, sent
-    return gathered + root.params * recipe.gather_bytes, gradient + root_gradients, sent
+    gathered, gradients = _largest_unit_backward(model, recipe)
+    gradients += root.trainable * recipe.gather_bytes
+    if strategy.gathers_by_unit:
+        gathered += root.params * recipe.gather_bytes
+    else:
+        gathered = model.params * recipe.gather_bytes
+
+    buffer = max(unit.trainable for unit in (*model.units, root)) * recipe.reduce_bytes
+    return gathered, gradients, buffer
+
+
+def _largest_unit_backward(model: Model, recipe: Recipe) -> tuple[float, float]:
+    """Return the bytes of gathered parameters and of gradients for the unit whose backward pass needs the most."""
+    sizes = []
+    prefetched_params = 0
+    for unit in model.units:
+        gathered = (unit.params + prefetched_params) * recipe.gather_bytes
+        gradients = unit.trainable * recipe.gather_bytes
+        sizes.append((gathered, gradients))
+        prefetched_params = unit.params
+    return max(sizes, key=sum, default=(0.0, 0.0))
 
 
 def check_fit(peak_bytes: float, memory: int, headroom: float) -> str:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.core.errors import UsageError
 
@@ -79,15 +79,23 @@ class Wrap:
     groups: tuple[int, ...]
 
 
+class _Token(NamedTuple):
+    """One token of `--wrap`. Exactly one field is set: the `16` of `16x`, a size such as `420M`, or punctuation."""
+
+    times: str
+    size: str
+    sign: str
+
+
 def parse_wrap(text: str) -> Wrap:
     """Parse text such as `16x(3x420M,430M)`, which has 64 units in 16 groups. Raises UsageError if it is invalid."""
-    tokens: list[tuple[str, str, str]] = []
+    tokens: list[_Token] = []
     position = 0
     while position < len(text):
         match = _TOKEN.match(text, position)
         if match is None:
             raise _syntax_error(text)
-        tokens.append((match[1] or "", match[2] or "", match[3] or ""))
+        tokens.append(_Token(*match.groups(default="")))
         position = match.end()
 
     wrap, end = _parse_sequence(text, tokens, 0, depth=0)
@@ -96,10 +104,10 @@ def parse_wrap(text: str) -> Wrap:
     return wrap
 
 
-def _parse_sequence(text: str, tokens: list[tuple[str, str, str]], position: int, depth: int) -> tuple[Wrap, int]:
+def _parse_sequence(text: str, tokens: list[_Token], position: int, depth: int) -> tuple[Wrap, int]:
     """Parse terms separated by commas or plus signs, up to `)` or the end."""
     wrap, position = _parse_term(text, tokens, position, depth)
-    while position < len(tokens) and tokens[position][2] in {",", "+"}:
+    while position < len(tokens) and tokens[position].sign in {",", "+"}:
         term, position = _parse_term(text, tokens, position + 1, depth)
         wrap = Wrap(wrap.units + term.units, wrap.groups + term.groups)
     if len(wrap.units) > _MAX_UNITS:
@@ -107,7 +115,7 @@ def _parse_sequence(text: str, tokens: list[tuple[str, str, str]], position: int
     return wrap, position
 
 
-def _parse_term(text: str, tokens: list[tuple[str, str, str]], position: int, depth: int) -> tuple[Wrap, int]:
+def _parse_term(text: str, tokens: list[_Token], position: int, depth: int) -> tuple[Wrap, int]:
     """Parse a repeated term, a size or a list in parentheses. Return it with the position of the next token."""
     if position >= len(tokens) or depth > _MAX_DEPTH:
         raise _syntax_error(text)
@@ -126,7 +134,7 @@ def _parse_term(text: str, tokens: list[tuple[str, str, str]], position: int, de
 
     if sign == "(":
         inner, position = _parse_sequence(text, tokens, position + 1, depth + 1)
-        if position < len(tokens) and tokens[position][2] == ")":
+        if position < len(tokens) and tokens[position].sign == ")":
             return Wrap(inner.units, (sum(inner.units),)), position + 1
     raise _syntax_error(text)
 

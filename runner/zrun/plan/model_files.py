@@ -121,7 +121,8 @@ def _count_parameters(tensors: Mapping[str, tuple[str, list[int]]], source: str)
     by_unit: dict[tuple[str, int], int] = {}
     for name, size in sizes.items():
         if match := _NUMBERED.match(name):
-            key = (match[1].removesuffix(match[2]), int(match[2]))
+            module, number = match.groups()
+            key = (module.removesuffix(number), int(number))  # so that layer 10 is sorted after layer 9
             by_unit[key] = by_unit.get(key, 0) + size
 
     if not sizes or not sum(sizes.values()):
@@ -137,10 +138,8 @@ def from_latest_checkpoint(directory: StoragePath) -> StoredModel | None:
         checkpoints = []
 
     for checkpoint in checkpoints:
-        if (
-            checkpoint.state == "complete"
-            and checkpoint.manifest is not None
-            and (model := _from_manifest(checkpoint.manifest, checkpoint.path))
-        ):
+        if checkpoint.state != "complete" or checkpoint.manifest is None:
+            continue
+        if model := _from_manifest(checkpoint.manifest, checkpoint.path):
             return model
     return None

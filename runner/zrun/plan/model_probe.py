@@ -28,15 +28,18 @@ def import_callable(reference: str) -> Callable[..., Any]:
 
 def find_module_lists(model: nn.Module, *, outermost: bool) -> list[nn.ModuleList]:
     """Return the outermost ModuleLists (of superblocks) or the innermost ones (of layers)."""
-    every = [
-        part for part in model.modules() if isinstance(part, nn.ModuleList) and any(True for _ in part.parameters())
+    module_lists = [
+        module for module in model.modules() if isinstance(module, nn.ModuleList) and list(module.parameters())
     ]
-    inside = {
-        id(part) for one in every for part in one.modules() if part is not one and isinstance(part, nn.ModuleList)
-    }
-    if outermost:
-        return [one for one in every if id(one) not in inside]
-    return [one for one in every if not any(id(part) in inside for part in one.modules() if part is not one)]
+    if not outermost:
+        return [module_list for module_list in module_lists if not _lists_inside(module_list)]
+
+    nested_ids = {id(inner) for module_list in module_lists for inner in _lists_inside(module_list)}
+    return [module_list for module_list in module_lists if id(module_list) not in nested_ids]
+
+
+def _lists_inside(outer: nn.ModuleList) -> list[nn.ModuleList]:
+    return [module for module in outer.modules() if module is not outer and isinstance(module, nn.ModuleList)]
 
 
 def find_units(model: nn.Module, *, outermost: bool) -> list[nn.Module]:
@@ -49,9 +52,11 @@ def count_parameters(parts: list[nn.Module]) -> list[list[int]]:
     seen: set[int] = set()
     counts = []
     for part in parts:
-        fresh = [one for one in part.parameters() if id(one) not in seen]
-        seen |= {id(one) for one in fresh}
-        counts.append([sum(one.numel() for one in fresh), sum(one.numel() for one in fresh if one.requires_grad)])
+        new_parameters = [parameter for parameter in part.parameters() if id(parameter) not in seen]
+        seen |= {id(parameter) for parameter in new_parameters}
+        total = sum(parameter.numel() for parameter in new_parameters)
+        trainable = sum(parameter.numel() for parameter in new_parameters if parameter.requires_grad)
+        counts.append([total, trainable])
     return counts
 
 
@@ -90,8 +95,11 @@ def probe_model(model_reference: str, loss_reference: str) -> dict[str, Any]:
         loss = import_callable(loss_reference)
         with FakeTensorMode():
             model = create_model(model_reference)
-            one, two = count_activation_bytes(model, loss, 1), count_activation_bytes(model, loss, 2)
-        description["activations"] = {"per_sample": two - one, "fixed": max(0, 2 * one - two)}
+            bytes_for_one = count_activation_bytes(model, loss, micro_batch=1)
+            bytes_for_two = count_activation_bytes(model, loss, micro_batch=2)
+        # Two batch sizes tell what grows with the batch from what does not.
+        per_sample = bytes_for_two - bytes_for_one
+        description["activations"] = {"per_sample": per_sample, "fixed": max(0, bytes_for_one - per_sample)}
     return description
 
 

@@ -91,7 +91,8 @@ def _from_counts(plan: Plan, params: int, units: tuple[int, ...], source: str) -
         return ModelSize(model, {f"{len(wrap.units)} units": model, f"{len(wrap.groups)} groups": groups})
 
     if not units and plan.layers is not None:
-        units = tuple(even_units(params, plan.layers, min(params // 2, (plan.vocabulary or 0) * (plan.hidden or 0))))
+        embedding_params = min(params // 2, (plan.vocabulary or 0) * (plan.hidden or 0))
+        units = tuple(even_units(params, plan.layers, outside=embedding_params))
     model = build_model(params, frozen, units, source)
     return ModelSize(model, {f"{len(units)} units": model} if units else {})
 
@@ -127,4 +128,5 @@ def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
 
 
 def _model(whole: list[int], units: list[list[int]], source: str) -> Model:
-    return Model(whole[0], whole[1], tuple(Unit(*counts) for counts in units), source)
+    params, trainable = whole
+    return Model(params, trainable, tuple(Unit(*counts) for counts in units), source)

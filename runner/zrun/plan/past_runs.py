@@ -61,16 +61,19 @@ class RunHistory:
 
 def read_run_history(verdicts: Iterable[Path]) -> RunHistory:
     """Summarize the given verdict files, skipping missing and malformed ones."""
-    known = [read_json(path) for path in verdicts]
-    found = [one for verdict in known for one in _get_records(verdict, "incidents")]
-    seen = [float(one["detected_s"]) for one in found if isinstance(one.get("detected_s"), int | float)]
-    back = [float(one["recovered_s"]) for one in found if isinstance(one.get("recovered_s"), int | float)]
+    runs = [read_json(path) for path in verdicts]
+    incidents = [incident for verdict in runs for incident in _get_records(verdict, "incidents")]
     return RunHistory(
-        len(found),
-        median(seen) if len(seen) >= _MIN_SAMPLES else None,
-        median(back) if len(back) >= _MIN_SAMPLES else None,
-        tuple(save for verdict in known for save in _saves(verdict)),
+        incidents=len(incidents),
+        detection_s=_median_s(incidents, "detected_s"),
+        restart_s=_median_s(incidents, "recovered_s"),
+        saves=tuple(save for verdict in runs for save in _saves(verdict)),
     )
+
+
+def _median_s(incidents: list[dict[str, Any]], key: str) -> float | None:
+    times_s = [float(incident[key]) for incident in incidents if isinstance(incident.get(key), int | float)]
+    return median(times_s) if len(times_s) >= _MIN_SAMPLES else None
 
 
 def _saves(verdict: dict[str, Any]) -> Iterable[Save]:

@@ -68,8 +68,8 @@ RECIPES: Final = {
         Recipe("mixed"),
         Recipe("bf16", master="none", moments=("bf16", "bf16")),
         Recipe("8bit", moments=("int8", "int8")),
-        Recipe("fp32", "fp32", "fp32", "none", ("fp32", "fp32"), "fp32", "fp32"),
-        Recipe("fsdp2-mixed", "fp32", "fp32", "none", ("fp32", "fp32"), "bf16", "fp32"),
+        Recipe("fp32", parameters="fp32", gradients="fp32", master="none", gather="fp32", reduce="fp32"),
+        Recipe("fsdp2-mixed", parameters="fp32", gradients="fp32", master="none", gather="bf16", reduce="fp32"),
     )
 }
 _PARTS: Final = ("parameters", "gradients", "master", "gather", "reduce")

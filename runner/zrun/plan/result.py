@@ -40,6 +40,18 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     recipe = inputs.recipe
     options = inputs.options
     peak = memory.estimate_peak(choice, model, recipe, options, inputs.activations, inputs.micro_batch)
+
+    fits: str | None = None
+    left_bytes: int | None = None
+    largest_micro_batch: int | None = None
+    if inputs.memory is not None:
+        fits = memory.check_fit(peak.total, inputs.memory, options.headroom)
+        left_bytes = round(inputs.memory * (1 - options.headroom) - peak.total)
+        if inputs.activations:
+            largest_micro_batch = memory.largest_micro_batch(
+                choice, model, recipe, options, inputs.activations, inputs.memory
+            )
+
     row: dict[str, Any] = {
         "strategy": choice.strategy.name,
         "shard_group": choice.shard_group,
@@ -48,13 +60,9 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
         "persistent_bytes": memory.estimate_persistent(choice, model, recipe).to_json(),
         "peak_bytes": round(peak.total),
         "peak": peak.to_json(),
-        "fits": memory.check_fit(peak.total, inputs.memory, options.headroom) if inputs.memory is not None else None,
-        "largest_micro_batch": memory.largest_micro_batch(
-            choice, model, recipe, options, inputs.activations, inputs.memory
-        )
-        if inputs.memory is not None and inputs.activations
-        else None,
-        "left_bytes": round(inputs.memory * (1 - options.headroom) - peak.total) if inputs.memory is not None else None,
+        "fits": fits,
+        "largest_micro_batch": largest_micro_batch,
+        "left_bytes": left_bytes,
     }
     return row | _times(choice, inputs)
 
@@ -146,7 +154,19 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
 
     floor = inputs.saving.save_s or 0.0
     interval = ettr.best_interval_s(failure_model, at_least_s=floor)
-    configured = inputs.configured_s
+    configured = None
+    if inputs.configured_s is not None:
+        configured = {"interval_s": inputs.configured_s, "expected": ettr.ettr(inputs.configured_s, failure_model)}
+
+    # For comparison, the same job at the failure rates that were published for other clusters.
+    published = []
+    for name, rate in PUBLISHED.items():
+        other_model = replace(failure_model, failures=rate)
+        best_s = ettr.best_interval_s(other_model, at_least_s=floor)
+        expected = ettr.ettr(best_s, other_model)
+        published.append(
+            {"rate": name, "failures_per_1000_node_days": rate, "interval_s": best_s, "expected": expected}
+        )
 
     return {
         "nodes": failure_model.nodes,
@@ -159,15 +179,8 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
         "interval_s": _finite(interval),
         "expected": ettr.ettr(interval, failure_model),
         "closed_form": ettr.closed_form(interval, failure_model),
-        "configured": None
-        if configured is None
-        else {"interval_s": configured, "expected": ettr.ettr(configured, failure_model)},
-        "published": [
-            {"rate": name, "failures_per_1000_node_days": rate, "interval_s": best, "expected": ettr.ettr(best, other)}
-            for name, rate in PUBLISHED.items()
-            for other in [replace(failure_model, failures=rate)]
-            for best in [ettr.best_interval_s(other, at_least_s=floor)]
-        ],
+        "configured": configured,
+        "published": published,
         "sensitivity": ettr.sensitivity(interval, failure_model) if math.isfinite(interval) else [],
     }
 

@@ -61,7 +61,9 @@ def _output_tail(output: str) -> list[str]:
     """Return the last lines of a program's output, excluding torchrun's lengthy failure report."""
     lines = output.rstrip().splitlines()
     report_start = next((index for index, line in enumerate(lines) if _TORCHRUN.match(line)), 0)
-    return lines[: report_start or None][-_SHOWN_LINES:]
+    if report_start:
+        lines = lines[:report_start]
+    return lines[-_SHOWN_LINES:]
 
 
 def run_ranks(

@@ -87,13 +87,17 @@ def format_footer(plan: dict[str, Any]) -> list[str]:
 
 
 def _wraps(plan: dict[str, Any]) -> list[str]:
-    return [
-        f"wrapped as {one['wrap']} (zero3): largest {one['largest_unit']:,} parameters, transient "
-        f"{format_gb(one['transient_bytes'])} GB, peak {format_gb(one['peak_bytes'])} GB, "
-        f"{one['collectives']} collectives per step"
-        + (f", {format_short_duration(one['wire_s'])} of communication" if one["wire_s"] is not None else "")
-        for one in plan["wraps"]
-    ]
+    lines = []
+    for wrap in plan["wraps"]:
+        line = (
+            f"wrapped as {wrap['wrap']} (zero3): largest {wrap['largest_unit']:,} parameters, transient "
+            f"{format_gb(wrap['transient_bytes'])} GB, peak {format_gb(wrap['peak_bytes'])} GB, "
+            f"{wrap['collectives']} collectives per step"
+        )
+        if wrap["wire_s"] is not None:
+            line += f", {format_short_duration(wrap['wire_s'])} of communication"
+        lines.append(line)
+    return lines
 
 
 def _measured(trial: dict[str, Any] | None) -> list[str]:
@@ -101,12 +105,14 @@ def _measured(trial: dict[str, Any] | None) -> list[str]:
         return []
 
     where = f"{trial['ranks']} {trial['backend']} ranks of this machine, micro-batch {trial['micro_batch']}"
-    return [f"wraps measured on {where}:"] + [
-        f"  {one['wrap']}: {one['units']} units, {format_short_duration(one['step_s'])} per "
-        f"step, peak {format_gb(one['peak_bytes'])} "
-        "GB, " + ", ".join(f"{count} {op}" for op, count in one["collectives"].items())
-        for one in trial["rows"]
-    ]
+    lines = [f"wraps measured on {where}:"]
+    for row in trial["rows"]:
+        calls = ", ".join(f"{count} {op}" for op, count in row["collectives"].items())
+        lines.append(
+            f"  {row['wrap']}: {row['units']} units, {format_short_duration(row['step_s'])} per step, "
+            f"peak {format_gb(row['peak_bytes'])} GB, {calls}"
+        )
+    return lines
 
 
 def _batch(batch: dict[str, Any]) -> list[str]:
@@ -116,30 +122,28 @@ def _batch(batch: dict[str, Any]) -> list[str]:
     lines = [f"global batch: {factors} = {batch['samples']:,} samples{tokens}"]
 
     for other in batch["other_worlds"]:
-        same = other["same_batch_accumulate"]
-        keep = (
-            f"stays the same with {same} accumulation step(s)"
-            if same
-            else "needs another micro-batch size to stay the same"
-        )
+        if accumulate := other["same_batch_accumulate"]:
+            keep = f"stays the same with {accumulate} accumulation step(s)"
+        else:
+            keep = "needs another micro-batch size to stay the same"
         lines.append(f"  with {other['ranks']} ranks it becomes {other['grows_to_samples']:,} samples, or {keep}")
     return lines
 
 
 def _checkpoint(checkpoint: dict[str, Any]) -> list[str]:
     size = f"{format_gb(checkpoint['bytes'])} GB in total, {format_gb(checkpoint['bytes_per_rank'])} GB per rank"
-    weights = f"weights alone {format_gb(checkpoint['weights_bytes'])} GB; a full gather needs as much host memory on one rank"
-    lines = [f"checkpoint: {size}; {weights}"]
+    weights = f"weights alone {format_gb(checkpoint['weights_bytes'])} GB"
+    lines = [f"checkpoint: {size}; {weights}; a full gather needs as much host memory on one rank"]
 
     if checkpoint["save_s"] is not None:
-        lines.append(
-            f"  saved in {format_short_duration(checkpoint['save_s'])}, loaded in {format_short_duration(checkpoint['load_s'])}"
-        )
+        save = format_short_duration(checkpoint["save_s"])
+        load = format_short_duration(checkpoint["load_s"])
+        lines.append(f"  saved in {save}, loaded in {load}")
     if checkpoint["stall_s"] is not None:
-        lines.append(
-            f"  best interval {format_duration(checkpoint['interval_s'])} (Daly; Young {format_duration(checkpoint['young_s'])}) "
-            f"at a stall of {format_short_duration(checkpoint['stall_s'])}"
-        )
+        daly = format_duration(checkpoint["interval_s"])
+        young = format_duration(checkpoint["young_s"])
+        stall = format_short_duration(checkpoint["stall_s"])
+        lines.append(f"  best interval {daly} (Daly; Young {young}) at a stall of {stall}")
     return lines
 
 
@@ -159,10 +163,18 @@ def _ettr(ettr: dict[str, Any]) -> list[str]:
         rate = f"{row['rate']} ({row['failures_per_1000_node_days']:g} per 1000 node-days)"
         lines.append(f"  {row['expected']:.2%} at the rate of {rate}")
     if ettr["sensitivity"]:
-        seen = sorted({row["detection_s"] for row in ettr["sensitivity"]})
-        back = sorted({row["restart_s"] for row in ettr["sensitivity"]})
-        value = {(row["detection_s"], row["restart_s"]): row["ettr"] for row in ettr["sensitivity"]}
-        columns = "  ".join(f"{format_duration(b):>8}" for b in back)
-        lines.append(f"  ETTR by detection (down) and restart (across): {columns}")
-        lines += [f"  {format_duration(d):>44}: " + "  ".join(f"{value[d, b]:>8.2%}" for b in back) for d in seen]
+        lines += _sensitivity_grid(ettr["sensitivity"])
+    return lines
+
+
+def _sensitivity_grid(points: list[dict[str, float]]) -> list[str]:
+    detections_s = sorted({point["detection_s"] for point in points})
+    restarts_s = sorted({point["restart_s"] for point in points})
+    ratios = {(point["detection_s"], point["restart_s"]): point["ettr"] for point in points}
+
+    columns = "  ".join(f"{format_duration(restart_s):>8}" for restart_s in restarts_s)
+    lines = [f"  ETTR by detection (down) and restart (across): {columns}"]
+    for detection_s in detections_s:
+        cells = "  ".join(f"{ratios[detection_s, restart_s]:>8.2%}" for restart_s in restarts_s)
+        lines.append(f"  {format_duration(detection_s):>44}: {cells}")
     return lines

@@ -108,33 +108,40 @@ def _quote_boolean(text: str) -> str:
 def launch_options(request: RenderRequest, flags: dict[str, str]) -> list[str]:
     """Return the options for `zrun launch`. `-e K` gets an explicit value, since pods lack this environment."""
     spec = request.spec
-    again = [
-        f"{word}={spec.env[word]}" if before == "-e" and "=" not in word else word
-        for before, word in pairwise(("", *request.without_secrets(request.again)))
-    ]
-    python = (
-        ["--set", f"python={path_in_image(request, flags, spec.python)}"] if spec.python and "/" in spec.python else []
-    )
-    fresh = ["--fresh"] if "--fresh" in flags else []
-    name = ["--set", f"name={spec.name}"]
-    return [*fresh, *name, *again, *python, "--set", f"workdir={path_in_image(request, flags, spec.workdir)}"]
+    words = ["--fresh"] if "--fresh" in flags else []
+    words += ["--set", f"name={spec.name}"]
+
+    for previous_word, word in pairwise(("", *request.without_secrets(request.again))):
+        lacks_value = previous_word == "-e" and "=" not in word
+        words.append(f"{word}={spec.env[word]}" if lacks_value else word)
+
+    if spec.python and "/" in spec.python:
+        words += ["--set", f"python={path_in_image(request, flags, spec.python)}"]
+    words += ["--set", f"workdir={path_in_image(request, flags, spec.workdir)}"]
+    return words
 
 
 def path_in_image(request: RenderRequest, flags: dict[str, str], path: str) -> str:
     """Map a local path under the job's directory to its location in the image."""
-    here, there = (
-        (request.spec.workdir, flags["--workdir"]) if "--workdir" in flags else (str(request.file.parent), CODE)
-    )
-    here = normpath(here)
+    if "--workdir" in flags:
+        local_root = normpath(request.spec.workdir)
+        image_root = flags["--workdir"]
+    else:
+        local_root = normpath(request.file.parent)
+        image_root = CODE
+
     path = normpath(path)
-    return normpath(PurePath(there, PurePath(path).relative_to(here))) if PurePath(path).is_relative_to(here) else path
+    if not PurePath(path).is_relative_to(local_root):
+        return path
+    return normpath(PurePath(image_root, PurePath(path).relative_to(local_root)))
 
 
 def metadata(name: str, flags: dict[str, str]) -> dict[str, Any]:
     labels = {"app.kubernetes.io/part-of": "zrun", "app.kubernetes.io/instance": name}
     if "--queue" in flags:
         labels["kueue.x-k8s.io/queue-name"] = flags["--queue"]
-    return {"name": name, **({"namespace": flags["--namespace"]} if "--namespace" in flags else {}), "labels": labels}
+    namespace = {"namespace": flags["--namespace"]} if "--namespace" in flags else {}
+    return {"name": name, **namespace, "labels": labels}
 
 
 def options(words: Sequence[str]) -> dict[str, str]:

@@ -30,8 +30,10 @@ def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
         case _:
             hint = "put sidecars under initContainers with `restartPolicy: Always`, so that they end with the job"
             raise UsageError(f"{path}: spec.containers must list one container", hint)
-    for key in sorted(container.keys() & {"command", "args"}):
-        raise UsageError(f"{path}: the container's {key} is set by zrun", "use `run` and `setup` in the job file")
+
+    for key in ("args", "command"):
+        if key in container:
+            raise UsageError(f"{path}: the container's {key} is set by zrun", "use `run` and `setup` in the job file")
     if spec.get("restartPolicy", "Never") != "Never":
         raise UsageError(f"{path}: restartPolicy must be Never", "remove it; failed pods are replaced")
 

@@ -49,9 +49,10 @@ class ClusterConfig:
 
 def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: list[str]) -> dict[str, Any]:
     """Return the pod template. `job_file` is the file's text, and `options` go to `zrun launch`."""
-    shm = (
-        f"{math.ceil(spec.resources.shm_bytes / 2**20) + SHM_MARGIN_MIB}Mi" if spec.resources.shm_bytes else LITTLE_SHM
-    )
+    shm = LITTLE_SHM
+    if spec.resources.shm_bytes:
+        shm = f"{math.ceil(spec.resources.shm_bytes / 2**20) + SHM_MARGIN_MIB}Mi"
+
     # The downward API shows the annotations, and so the job file, as files in the container.
     files = {"annotations": "metadata.annotations", "job.yaml": f"metadata.annotations['{JOB_FILE}']"}
     items = [{"path": path, "fieldRef": {"fieldPath": field}} for path, field in files.items()]
@@ -176,11 +177,17 @@ def _node_selector_terms(placement: Placement) -> list[dict[str, Any]]:
 
     labels = [{"key": key, "operator": "In", "values": [value]} for key, value in placement.labels.items()]
     exclusions = [named("NotIn", host) for host in placement.exclude]
-    terms = [[named("In", host), *exclusions] for host in placement.hosts] or [exclusions]
-    return [
-        {**({"matchExpressions": labels} if labels else {}), **({"matchFields": term} if term else {})}
-        for term in terms
-    ]
+    alternatives = [[named("In", host), *exclusions] for host in placement.hosts] or [exclusions]
+
+    terms = []
+    for fields in alternatives:
+        term: dict[str, Any] = {}
+        if labels:
+            term["matchExpressions"] = labels
+        if fields:
+            term["matchFields"] = fields
+        terms.append(term)
+    return terms
 
 
 def _resources(spec: JobSpec) -> dict[str, Any]:
@@ -193,7 +200,10 @@ def _resources(spec: JobSpec) -> dict[str, Any]:
         amounts["memory"] = f"{math.ceil(need.memory_bytes / 2**20)}Mi"
 
     ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else need.gpus or 1
-    return {"requests": {"cpu": need.cpus or ranks, **amounts}, **({"limits": amounts} if amounts else {})}
+    resources = {"requests": {"cpu": need.cpus or ranks, **amounts}}
+    if amounts:
+        resources["limits"] = amounts
+    return resources
 
 
 def _probe(test: str, period_s: int, failures: int) -> dict[str, Any]:

@@ -193,10 +193,8 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
         ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else _gpus_per_node(spec, flags)
         directives.append(("--mincpus", str(ranks), "one per rank, unless the partition gives more"))
 
-    if (need.memory_bytes or takes_whole_nodes) and not flags.keys() & {
-        "--mem-per-cpu",
-        "--mem-per-gpu",
-    }:  # sbatch takes only one
+    other_memory_flags = flags.keys() & {"--mem-per-cpu", "--mem-per-gpu"}  # sbatch takes only one of the three
+    if (need.memory_bytes or takes_whole_nodes) and not other_memory_flags:
         request = f"{math.ceil(need.memory_bytes / 2**20)}M" if need.memory_bytes else "0"
         directives.append(("--mem", request, "" if need.memory_bytes else "all"))
     if need.gpus:
@@ -210,7 +208,10 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
     ]
     if no_kill:
         directives.append(("--no-kill", None, "keep the allocation if a node other than the first fails"))
-    yield from (one for one in directives if one[0] not in flags)
+
+    for option, value, comment in directives:
+        if option not in flags:
+            yield option, value, comment
 
 
 def _wants_no_kill(spec: JobSpec, flags: dict[str, str | None], hints: list[str]) -> bool:
@@ -286,10 +287,11 @@ def _gpus_per_node(spec: JobSpec, flags: dict[str, str | None]) -> int:
 def _hints(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[str]:
     """Yield warnings about what the job has probably forgotten to request, or will get otherwise than expected."""
     if not _takes_whole_nodes(spec, flags):
-        unset = [] if spec.resources.cpus or flags.keys() & _CPU_OPTIONS else ["cpus: N"]
-        unset += (
-            [] if spec.resources.memory_bytes or any(name.startswith("--mem") for name in flags) else ["memory: SIZE"]
-        )
+        unset = []
+        if not spec.resources.cpus and not flags.keys() & _CPU_OPTIONS:
+            unset.append("cpus: N")
+        if not spec.resources.memory_bytes and not any(name.startswith("--mem") for name in flags):
+            unset.append("memory: SIZE")
         if unset:
             yield f"the job shares its nodes and gets the partition's defaults: set `resources: {{{', '.join(unset)}}}`"
 
