@@ -21,8 +21,10 @@ from zrun.wire.usage import NodeUsage
 
 @dataclass(slots=True)
 class RowCache:
-    """Values derived from a node's rows, cached by (job, attempt)."""
+    """Values derived from a node's latest report and heartbeat. The dicts' keys are (job, attempt)."""
 
+    report: NodeReport | None = None
+    """The report with the heartbeat applied."""
     rows: dict[tuple[str, int], list[RankRow]] = field(default_factory=dict)
     done: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     """How many ranks are here, and the newest step that all of them have completed."""
@@ -66,10 +68,14 @@ class NodeEntry:
     @property
     def report(self) -> NodeReport | None:
         """The latest report; None if the node is connected or known from the journal but has not reported."""
-        if self._beat is not None and self._report is not None:
-            self._report = join(self._report, unpack(self._beat))
-            self._beat = None
-        return self._report
+        if self._beat is None:
+            return self._report
+
+        # The metrics' thread reads this too. It fills only the cache, which a newer report or heartbeat discards.
+        cache = self._row_cache()
+        if cache.report is None and self._beat is not None and self._report is not None:
+            cache.report = join(self._report, unpack(self._beat))
+        return cache.report or self._report
 
     def take(self, report: NodeReport | None) -> None:
         """Replace the report, or invalidate it with None."""
