@@ -2,6 +2,9 @@
 
 A *key* is a dotted path in the checkpoint, such as `state.model`. A *name* is what Session calls a component, such as
 `model` or `optimizer:critic`. The user's `--map` comes first, and the rest is recognized by its contents.
+
+For example, `{"net": weights, "opt": optimizer_state, "iter_num": 500, "args": ...}` gives the keys `{"model": "net",
+"optimizer": "opt"}` and the steps `{"iter_num": 500}`, and leaves out `args`.
 """
 
 import re
@@ -82,6 +85,7 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
         raise UsageError("the source has no state dict of a model", f"its keys are: {listed}")
     keys = {name: key for name, key in keys.items() if not only_model or _kind(name) == "model"}
 
+    # Whatever belongs to no component is a step counter, or is reported as left out.
     unused = [key for key in nodes if key != ROOT and not _overlaps(key, keys)]
     outermost = [key for key in unused if key.rpartition(".")[0] not in unused]
     steps = {key: nodes[key] for key in outermost if key.rpartition(".")[2] in _STEP_KEYS and type(nodes[key]) is int}

@@ -1,6 +1,14 @@
 """Reads and writes the directories of torch.distributed.checkpoint (DCP).
 
 DCP's own reader unpickles `.metadata` and all non-tensor values without restriction, so it is not used.
+
+Here each object in `.metadata` becomes a `_Record`, whose `state` holds its fields. The outermost has these:
+
+    state_dict_metadata   by flat key: a tensor's `size`, its `properties` (the dtype first) and its `chunks`
+    storage_data          by flat key (`fqn`) and chunk offset: the file and byte range of that chunk's `torch.save`
+    planner_data          by flat key: its path in the nested state dict
+
+A *placeholder* is a meta tensor that reads its data on demand (lazy.py), so a checkpoint need not fit in memory.
 """
 
 import math

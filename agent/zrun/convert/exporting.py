@@ -1,4 +1,9 @@
-"""Exports a checkpoint for `from_pretrained`, `load_state_dict` or `torch.distributed.checkpoint.load`."""
+"""Exports a checkpoint for `from_pretrained`, `load_state_dict` or `torch.distributed.checkpoint.load`.
+
+A checkpoint consists of *components*, such as `model`, `optimizer` or `model:critic`. `StateDicts` rebuilds the state
+dict of each. Its `stages` has the names of the whole models, and its `models` also those of single pipeline stages. The
+tensors are read only as they are written, by `materialize`.
+"""
 
 import re
 from dataclasses import dataclass

@@ -1,6 +1,16 @@
 """Converts another tool's checkpoint into one that `checkpoint.resume` accepts.
 
 Names are stored as the source has them. zrun.state.components.imported matches them to the script at the restore.
+
+A checkpoint of zrun's has `tensors`, in safetensors files, and JSON `values`, in its manifest:
+
+    tensors["model/fc.weight"]     a weight
+    values["model"]                the names of tied weights, of which an import has none
+    values["optimizer"]            the settings and the parameters of each group
+    values["optimizer/state/0"]    the state of parameter 0
+    values["scheduler"]            any other component's state dict
+
+`encode` turns a nested value into JSON, and moves the tensors in it to `tensors`.
 """
 
 import secrets

@@ -1,4 +1,18 @@
-"""Rebuilds from a checkpoint what the state_dict() methods of its unwrapped, unsharded components returned."""
+"""Rebuilds from a checkpoint what the state_dict() methods of its unwrapped, unsharded components returned.
+
+A *component* is one saved object, such as `model` or `optimizer:critic`. A checkpoint has tensors with names such as
+`model/fc.weight`, and JSON values under these keys:
+
+    model                        {"aliases": {a tied weight's name: the name under which it was saved}}
+    optimizer                    {"kind": ..., "groups": [{"settings": ..., "names": [its parameters]}]}
+    optimizer/model/fc.weight    the optimizer's state for that parameter
+    optimizer/shared             its state that belongs to no parameter
+    custom/...                   what an overridden `state_dict` of a module or an optimizer has added
+    kind/NAME                    marks the component NAME as neither a model nor an optimizer
+    progress                     zrun's own state, which is not exported
+
+`decode` turns such a value back into Python objects, and gets the tensors in it from the function that it is given.
+"""
 
 import re
 from contextlib import suppress
@@ -35,6 +49,7 @@ class StateDicts:
         self._source = source
         self._values = source.values
         self._overrides: list[dict[str, Any]] = list(source.manifest.values.get(RANKS, {}).values())
+        """For each rank that differs from the others, the values in which it does."""
         self._per_rank = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
         """The names of the tensors that differ between ranks."""
         self.warnings: list[str] = []
@@ -55,6 +70,7 @@ class StateDicts:
             self.stages.setdefault(_STAGE.sub("", component), []).append(component)
 
     def info(self, component: str) -> dict[str, Any]:
+        """Return a model's description, with its Transformers config, its shared modules and its wrapper's prefix."""
         return dict(self._values.get(info_key(self.stages.get(component, [component])[0]), {}))
 
     def is_model(self, component: str) -> bool:

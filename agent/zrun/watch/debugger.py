@@ -1,6 +1,9 @@
 """Connects pdb's prompt to the user's terminal, and pauses the watchdog while it is open.
 
 `breakpoint()`, `pdb.post_mortem()` and `torch.distributed.breakpoint()` all prompt through `Pdb.interaction`.
+
+`zrun debug` is at the other end of a DebugChannel. The rank sends it `text` to show, the id of a `request` for a line
+of input, an empty `request` once it no longer waits for that line, and `left` when the prompt has closed.
 """
 
 import io

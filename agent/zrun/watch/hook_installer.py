@@ -1,4 +1,12 @@
-"""Installs each feature of the hook table once the script has imported its module. This does not import torch."""
+"""Installs each feature of the hook table once the script has imported its module. This does not import torch.
+
+The table, core/hooks/table.py, lists every change that zrun makes to Python or a library. A *feature* is a named set of
+such hooks, with the function that installs them. That function gets a `Patches`, which applies the hooks and can undo
+them all.
+
+Two further duties follow at the end: suspending hang detection if the feature `steps` is off, and dealing with the
+libraries' versions.
+"""
 
 import importlib
 import sys
@@ -112,14 +120,18 @@ class _UnseenSteps:
         sees_steps = rank.heartbeat.completed() or rank.has_flag(Flag.USES_SESSION) or patches.is_on("steps")
         if not sees_steps:
             self._suspended = True
-            rank.raise_flag(Flag.REPLACED)
+            rank.raise_flag(Flag.REPLACED)  # as after an exec, the watchdog then expects no progress
         elif self._suspended:
             self._suspended = False
             rank.lower_flag(Flag.REPLACED)
 
 
 def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> None:
-    """Warn if the module's package has an untested version: at the job's start, or for a newer minor one at resumes."""
+    """Warn if zrun was not tested with this version of the library.
+
+    The warning normally comes in the first attempt. For a version that is only a newer minor release, it comes in the
+    later attempts instead, which resume.
+    """
     version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
     problem = versions.describe_untested(library, version)
     if not problem or rank.rank != 0 or rank.child:

@@ -117,7 +117,11 @@ def _which(name: str) -> Path | None:
 
 
 def _first_of_program(words: Sequence[str], index: int) -> int | None:
-    """Return the index of the script or `-m` in a Python command line, or None if there is neither."""
+    """Return the index of the script or `-m` in a Python command line, or None if there is neither.
+
+    The search starts at `index`, and skips options such as `-u` and `-X dev`. It gives up at `-c`, which has no script,
+    and at `-E` and `-I`, which ignore the PYTHONPATH that may provide zrun.
+    """
     while index < len(words) and words[index] != "-":
         word = words[index]
         if not word.startswith("-"):

@@ -88,6 +88,7 @@ def _find(name: str) -> importlib.machinery.ModuleSpec | None:
 
 
 def _execute(code: CodeType, module: ModuleType) -> None:
+    # The capture layer edits the code, so that it can save and resume a plain loop.
     for edit in script_hooks_of(current_rank()).code_editors:
         code = edit(code)
     exec(code, module.__dict__)  # noqa: S102 - running the user's script is what this program is for

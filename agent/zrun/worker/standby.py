@@ -42,6 +42,9 @@ def main(arguments: list[str]) -> None:
     """Run a standby.
 
     `arguments` are the node's directory, optional flags, and the descriptor of the shim's socket.
+
+    The standby sends the shim "ready", or else "leave out PACKAGE" and exits. The shim activates it with a message that
+    carries a file with the rank's environment and arguments.
     """
     node_dir = Path(arguments[0])
     shim_socket = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
@@ -65,7 +68,14 @@ def main(arguments: list[str]) -> None:
 
 
 def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Preload:
-    """Repeat an earlier rank's imports. A node that has not run the job yet uses another node's record of them."""
+    """Repeat an earlier rank's imports. A node that has not run the job yet uses another node's record of them.
+
+    The agent's `flags` are:
+
+        NO_PRELOAD       Import nothing.
+        WANTED           Import at full speed, without leaving the CPU to a running training.
+        ANY_NODE_RANK    This is a spare node, so the standby does not know yet which rank it will be.
+    """
     own_record = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
     if NO_PRELOAD in flags:
         return Preload(own_record)

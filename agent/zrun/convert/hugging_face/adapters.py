@@ -1,6 +1,14 @@
 """Plans the files of a model with PEFT adapters. PEFT itself picks and names the tensors, on a model without data.
 
 An adapter names its base model. If no files hold that base as it was trained, the export includes it.
+
+The checkpoint has a `description` of the model, from zrun.state.components.pretrained_info:
+
+    config         the base model's Transformers config
+    adapters       each adapter's PEFT config, by its name
+    base_source    the name or folder from which the script loaded the base model, or ""
+    injected       whether the adapters were added in place, so that the keys lack a PeftModel's prefix
+    also_trained   the keys of trained parameters that belong to no adapter
 """
 
 from copy import deepcopy
@@ -41,6 +49,7 @@ def add_adapters(files: Files, state: dict[str, torch.Tensor], description: dict
     if foreign := [key for key in left_out if prefix + key not in base_keys.values()]:
         raise CheckpointError(f"neither the base model nor an adapter has {format_list(foreign, 3)}", _HINT)
 
+    # The base model is exported only if there is a `reason`, which also goes into the warning.
     source = description["base_source"]
     reason = _find_reason_for_base(source, left_out)
     if not reason and _is_resized(model.get_base_model().config, source):

@@ -56,6 +56,9 @@ class DeviceWaits:
     reading     The step's end has been recorded too, and the device has not reached it yet.
 
     A graph capture or a device error abandons the sample.
+
+    The state is not stored by name. It is sampling while `_stream` is set, reading while only `_used` is, and idle
+    otherwise. Events at 0, 30, 40, 70, 90 and 100 ms mean two waits, of 10 and 20 ms, and so a share of 0.3.
     """
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
@@ -63,6 +66,7 @@ class DeviceWaits:
         self._rank = rank
         self._guard = Guard("measuring the GPU's waits", self._disable)
         self._device: torch.device | None = None
+        """The GPU of the rank's collectives. None until the hooks are attached."""
         self._next_at = 0
         self._stream: Any = None
         """The training stream while sampling, and None otherwise."""
@@ -73,6 +77,7 @@ class DeviceWaits:
         self._cost_s = 0.0
         """The CPU time that this sample has cost the host."""
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
+        # `hidden` keeps torch.compile from tracing the function.
         self._run_hidden = dynamo.hidden(self._run)
 
     @dynamo.skipped
@@ -157,10 +162,12 @@ class DeviceWaits:
             self._publish(median(self._shares))
 
         cost_ms = 1e3 * (self._cost_s + time.thread_time() - started)
+        # A sample that costs 2 ms in a step of 100 ms is affordable every 20 steps.
         affordable_gap = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
         self._next_at = step + max(EVERY_STEPS, affordable_gap) - 2  # sampling and reading have taken two steps
 
     def _record(self) -> None:
+        """While sampling, record the next event on the training stream. The events of earlier samples are reused."""
         if self._used == _MAX_EVENTS:
             self._guard.disabled = True  # such a step cannot be measured cheaply
             self._disable("")

@@ -1,6 +1,9 @@
 """Gives process groups created without a timeout one that fires only after zrun's own limits.
 
 It also remembers the timeout that each group would have under torchrun: the default of `watchdog.collective`.
+
+torch's timeout would end a hung rank before zrun has found the cause. Say that torch's default is 600 s, and that zrun
+may wait 1,800 s. The group then gets 1,920 s, and `_replaced[1920]` is 600.
 """
 
 import contextlib
@@ -31,6 +34,7 @@ class GroupTimeouts:
         self._created: dict[str, float] = {}
         """By group name, the timeout with which the group was created."""
         self._longest_s = 0.0
+        """The longest timeout that any group so far would have under torchrun."""
         self.libraries: dict[str, list[str]] = {}
         """By group, the packages through which the script has created it. Each has its own timeout setting."""
 
@@ -67,6 +71,7 @@ class GroupTimeouts:
         return timedelta(seconds=seconds)
 
     def _record(self, *args: Any, **kwargs: Any) -> Observation:
+        """Note the timeout of a new group, which torch creates at the `yield`."""
         result, error = yield
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
             (timeout,) = (argument for argument in (*args, *kwargs.values()) if isinstance(argument, timedelta))

@@ -1,13 +1,16 @@
 """Writes each collective that the rank enters or leaves to its heartbeat. That costs about 15 µs per call.
 
-A kernel at the BackendSelect key (below autograd, above every backend) records the entry, redispatches and holds the
-Work. The rank leaves the collective when the Work completes. This is checked at the next collective, at the end of a
-step and every 50 ms, so a rank in `work.wait()` counts as inside. A Work that cannot report completion counts as
-complete when the rank moves on. Nothing is recorded while another thread holds the GIL. Each group's collectives are
-left in order, but apart from those of other groups, which may stay pending for long.
+Every collective is a c10d operator in torch's dispatcher. The recorder registers a kernel for each at the key
+BackendSelect, which lies below autograd and above every backend. That kernel records the entry, passes the call on, and
+keeps the Work that the backend returns. The rank has left the collective at these times:
 
-A device collective is left as soon as it is enqueued, and its Work is never touched: see watch/device/markers.py. An
-error in the recorder disables it and never reaches the script.
+    on the host (gloo)            once the Work is complete, so a rank in `work.wait()` counts as inside
+    the same, with a blind Work   at the rank's next collective, or at the end of its step or phase
+    on a device (NCCL)            as soon as it is enqueued; watch/device/markers.py follows it from there
+
+A Work is *blind* if it never reports its completion. The Works are checked at the next collective, at the end of a
+step, and every 50 ms unless another thread holds the GIL. Each group has its own queue, so a collective that stays
+pending does not hold up those of other groups. An error disables the recorder, and never reaches the script.
 """
 
 import os
@@ -34,7 +37,7 @@ class Recorder:
     """Registers the recording kernels and tracks this rank's pending collectives.
 
     `_enter` queues a collective before the backend gets it, `_on_return` adds its Work, and `_leave` removes it once it
-    is over. A Work is *blind* if it never reports its completion.
+    is over.
     """
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
@@ -58,7 +61,7 @@ class Recorder:
                 library.impl(name, kernel, "BackendSelect", with_keyset=True)
 
     def begin(self, rank: RankContext) -> None:
-        """Record for this context from now on."""
+        """Record for a new RankContext, as after a fork, or start afresh for the same one."""
         if self._pid != os.getpid():  # freeing a parent's Work would wait for threads that a fork does not have
             self._inherited.append((self._inside, self.markers))
         self._reset(rank)
@@ -124,6 +127,7 @@ class Recorder:
         if code is None:
             code = self._names[name] = zlib.crc32(name.encode())
 
+        # `tensors` are the operator's arguments before its group. Each is a tensor or a nested list of tensors.
         size = _bytes_in(tensors[0])
         device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
         if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
@@ -213,6 +217,7 @@ def _is_blind(work: Any) -> bool:
 
 
 def _argument(arguments: tuple[Any, ...], kwargs: dict[str, Any], index: int, name: str) -> Any:
+    """Return an operator's argument. Only the flag for an asynchronous call can be missing, and counts as True."""
     return arguments[index] if index < len(arguments) else kwargs.get(name, True)
 
 

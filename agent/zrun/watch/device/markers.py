@@ -37,6 +37,9 @@ class Markers:
     """Keeps a queue of markers for each group. The first incomplete one shows how far the device has come.
 
     Training threads call `enqueue`, and the monitor calls the rest. No device call is made under the lock.
+
+    Say that the host has enqueued collectives 7, 8 and 9, and only the marker of 7 is complete. The first incomplete
+    marker is that of 8, and its `before` gives the position: the device has reached 7, with more pending.
     """
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from zrun.watch.rank.context import RankContext
 
 _INTERVAL_S: Final = 0.5
 _READINGS_PER_AGE: Final = 30
-"""A young training is read more often, because a fast leak ends it within seconds."""
+"""A training that is 3 s old is read every 3 / 30 s, because a fast leak would end it within seconds."""
 _READINGS_PER_SEARCH: Final = 20
 """Only one in this many readings covers all devices. The others read the one that was fullest."""
 
@@ -36,6 +36,7 @@ class GpuMemoryReader:
         self._limits: dict[int, int] = {}
 
     def poll(self, at_boundary: bool) -> None:
+        """Publish the memory of the fullest GPU, if a reading is due and a step or phase has just ended."""
         if not at_boundary or (now := time.monotonic()) < self._due:
             return
 

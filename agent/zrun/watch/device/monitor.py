@@ -2,6 +2,9 @@
 
 A host that stands still may only be waiting for a busy GPU. The device's position tells that from a hang. While the
 host advances, the device is not queried.
+
+The position comes from *markers*, the events that markers.py records before each collective. Once all of them are
+complete, the monitor records a *probe*, an event of its own, to see whether the device still finishes any work.
 """
 
 import time
@@ -36,6 +39,7 @@ class DeviceMonitor:
     def poll(self, at_boundary: bool) -> None:
         rank = self._rank
         heartbeat = rank.heartbeat
+        # This acts only on the watcher thread, which keeps running while the training thread hangs.
         if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
 
@@ -62,7 +66,11 @@ class DeviceMonitor:
             heartbeat.put_device_status(None)
 
     def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
-        """Publish the device's positions, and since when they have stayed the same."""
+        """Publish the device's positions, and since when they have stayed the same.
+
+        `pending_since` starts anew in three cases: the host has moved, the device has reached another collective, or
+        the probe has completed. So an old `pending_since` means that the device is stuck.
+        """
         host_moved_at = heartbeat.host_moved_at()
         now = time.monotonic()
         positions = self._markers.positions()

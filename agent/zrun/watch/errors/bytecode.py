@@ -6,6 +6,16 @@ counts as "may be caught". A `finally` block that raises another exception or en
 The module has two parts:
     Static evaluation of names, attributes, tuples and call targets. Any other expression is UNKNOWN.
     The control flow analysis, which follows every path from a handler.
+
+unwinding.py asks about each frame of a rank whose exception is still on its way up. For a ValueError in a `try` block:
+
+    finally: cleanup()                  ITSELF    it leaves the function
+    except KeyError: pass               ITSELF    the clause does not match
+    except ValueError: sys.exit(1)      ANOTHER   another exception leaves in its place
+    except ValueError: pass             MAY_NOT   the function goes on
+    except errors(): pass               MAY_NOT   only running `errors` could tell
+
+An *offset* counts bytes of bytecode, as `f_lasti` does. A *number* is an index into the list of instructions.
 """
 
 import builtins
@@ -28,6 +38,9 @@ _GLOBALS: Final = frozenset({"LOAD_GLOBAL", "LOAD_NAME"})
 _LOCALS: Final = frozenset({"LOAD_NAME", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK", "LOAD_DEREF"})
 _ATTRIBUTES: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _CALLS: Final = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
+
+
+# Static evaluation
 
 
 class Names(NamedTuple):
@@ -147,6 +160,9 @@ def _first_of_call(code: Sequence[dis.Instruction], last: int) -> int | None:
     return None
 
 
+# Control flow analysis
+
+
 class Propagation(Enum):
     """How an exception leaves a function."""
 
@@ -242,7 +258,12 @@ class FlowAnalysis:
         return self._follow([(self._after_jump(self._function.number_at(offset)), how)])
 
     def taken_by_c(self, offset: int, called: CodeType, how: Propagation) -> bool:
-        """Return whether the interpreter may consume the exception, as hasattr and the iteration protocols do."""
+        """Return whether the interpreter may consume the exception, as hasattr and the iteration protocols do.
+
+        The exception comes from the function `called`, which the instruction at `offset` has led to. A `for` loop
+        consumes the StopIteration of `__next__` and the IndexError of `__getitem__`. `hasattr`, `getattr` and a
+        fallback to `__getattr__` consume an AttributeError. A replaced exception may have any of these types.
+        """
         number = self._function.number_at(offset)
         current_op = self._function.code[number].opname
         may_be_replaced = how is Propagation.ANOTHER

@@ -44,6 +44,11 @@ class _Recorder:
         """Handlers are analyzed once, since a script may run the same one in every step."""
 
     def record(self, error: BaseException) -> None:
+        """Handle an exception that is in flight while the main thread is about to reach another rank.
+
+        Its time, step and batch are noted first. unwinding.py then predicts whether the script will catch it. If it is
+        certain to end the script, `investigate` also searches for a bad sample.
+        """
         rank = self._rank
         trace = error.__traceback__
         if trace is None or rank.over or rank.child or threading.get_ident() != self._main:

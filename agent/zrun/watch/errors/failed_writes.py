@@ -1,6 +1,8 @@
 """Finds out whether a write of the script has failed for lack of space. Only an errno or a probe can say that.
 
 torch and NumPy report a failed write without its errno, so their messages may as well mean that the storage is away.
+
+A *probe* settles that: it writes a temporary file beside the one that has failed, and looks at its own errno.
 """
 
 import errno
@@ -33,6 +35,7 @@ _SHARED_MEMORY: Final = re.compile(r"</torch_|shared memory", re.IGNORECASE)
 _FINDING: Final = "_zrun_failed_write"
 _REMEMBERED_FOLDERS: Final = 16
 _written_folders: dict[str, None] = {}
+"""An ordered set, with the most recently used folder last."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,14 @@ def _reports_full_disk(message: str) -> bool:
 
 
 def describe(errors: Sequence[BaseException]) -> dict[str, Any]:
-    """Return the fields that a failed write adds to an error report."""
+    """Return the fields that a failed write adds to an error report.
+
+    They depend on what is known:
+
+        the disk is full, and the file is known   the file
+        it is full, or there is another errno     the folders in which the script has lately written
+        the cause is unknown                      those folders and WRITE_FAILED; with a known file, also an outage
+    """
     try:
         write = examine(errors)
     except Exception:  # an exception's own code may fail, and must not cost the report

@@ -2,6 +2,14 @@
 
 Each exception of a chain is reduced to its types, errno and HTTP status, so no client library is imported. Of an
 exception in another process, only the printed traceback may arrive. The same three facts are then read from that.
+
+`_read` gathers these facts, and `_judge_chain` draws the conclusion. For example:
+
+    OSError with EIO or ESTALE                        STORAGE
+    a refused connection, or HTTP 429 or 503          SERVER
+    a bare TimeoutError                               TIMEOUT
+    HTTP 404, or a refused certificate                no outage, since waiting would not help
+    a connection error inside torch.distributed       no outage, since the peer is one of the job's processes
 """
 
 import builtins
@@ -95,7 +103,7 @@ class _Facts:
 
 
 _DROPPED_ANSWER: Final = _Facts(frozenset(), None, HTTPStatus.SERVICE_UNAVAILABLE, names_file=False, raised_in="")
-"""Stands for the cause that fsspec has dropped."""
+"""fsspec turns some failed requests into "no such file" (failed_requests.py). This stands for the lost cause."""
 
 
 def find_outage(errors: Sequence[BaseException]) -> Outage | None:

@@ -7,10 +7,13 @@ _USAGE_STATUS: Final = 2
 
 
 def is_chosen(errors: Sequence[BaseException], status: int, *, has_stepped: bool) -> bool:
-    """Return whether the exit at the end of this chain of exceptions was made outside any exception handler.
+    """Return whether a chain of exceptions, root first, ends in a deliberate exit with `status`.
 
-    An exception that only carries the status is an exit itself, as click's and Typer's are. And parsers refuse a
-    command line from within their own handlers, with the status that is the convention for that.
+    A plain `sys.exit(3)` is deliberate. The same call inside `except ValueError` reports that error, and so is a fault.
+    Two exits from an `except` clause still count as deliberate:
+
+    - The handled exception only carries the status, as those of click and Typer do.
+    - The status is 2, and no step was taken. That is how parsers such as argparse refuse a command line.
     """
     if not isinstance(errors[-1], SystemExit):
         return False

@@ -1,6 +1,16 @@
 """Builds and sends a rank's error report: the root of the exception chain and its location in the user's code.
 
 The agent decides whether a report counts, which it does if the rank then dies or stalls.
+
+An exception may take minutes to leave the script, so it is reported in stages:
+
+    record_origin        Whoever sees it first notes the time, step and batch on the exception itself.
+    send(final=False)    The watcher thread or cleanup.py sends a preliminary report while it unwinds.
+    investigate          Once it is certain to end the script, zrun searches for a bad sample.
+    send_final           The bootstrap has caught it, and sends the final report.
+
+The functions up to `record_origin` describe an exception, and the rest send reports. Those include the reports of a
+normal end and of an error in another thread, and torchrun's error file.
 """
 
 import _thread
@@ -215,12 +225,12 @@ def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, 
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return False for exit code 0, for a command's own status, and for an end by the agent with no earlier error."""
+    """Return whether `error` is a fault. Exit code 0, `is_own_exit` and a mere end by the agent are not."""
     return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent) and not is_own_exit(error)
 
 
 def is_own_exit(error: BaseException) -> bool:
-    """Whether a command with zrun in front of it ends with a status that it has chosen."""
+    """Whether this is a deliberate exit of a command such as `zrun python tool.py`, whose status is passed on."""
     rank = current_rank()
     if not rank.passes_status or any(isinstance(link, EndedByAgent) for link in chain(error)):
         return False
@@ -235,8 +245,10 @@ def has_origin(error: BaseException) -> bool:
 def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     """Return the phase, step, batch, collective and time at which `error` was first seen.
 
-    The result is cached on the root exception, so phases entered during unwinding do not change it. The root counts as
-    handled once the rank has begun a later step.
+    The result is kept on the root of the chain, so the phases that cleanup code enters do not change it.
+
+    A script may also train on inside an `except` clause, so that an old exception is the context of each later one. If
+    the root was seen in another step, it is therefore marked as handled, and `chain` ends before it.
     """
     heartbeat = rank.heartbeat
     reached = heartbeat.step() if heartbeat else None

@@ -2,6 +2,13 @@
 
 The exception's type and message stay as they are. Work that is slow, or that changes the script's objects, is left on
 the exception with `postpone`. It is done by `investigate`, once the exception is known to end the script.
+
+A *mark* is an attribute of the exception. From a loader's worker, it reaches the report in four steps:
+
+    _fetch      in the worker   marks the sample that was being read, or else the whole batch
+    _wrap       in the worker   copies the marks to the ExceptionWrapper that torch sends to the rank
+    _reraise    in the rank     copies them to the new exception that torch raises there
+    describe    in the rank     turns them into fields of the report
 """
 
 import sys
@@ -26,7 +33,7 @@ _investigating: Final = threading.RLock()
 """The watcher thread may be investigating when the main thread comes to its final report."""
 
 replaced: Final[set[str]] = set()
-"""The quarantined indices that this process has taken out of its batches."""
+"""The indices of known bad samples that this process has taken out of its batches."""
 
 
 def sample_of(error: BaseException) -> str | None:
@@ -118,7 +125,11 @@ class _Indices(list[Any]):
         return unread
 
     def current(self) -> list[Any]:
-        """The index in use, if the loop is not over. A finished iterator has dropped its list."""
+        """Return the index that torch is reading, as a list of one, or [] outside its loop.
+
+        `__reduce__` reveals an iterator's list, which a finished iterator has dropped. `length_hint` counts the indices
+        that remain: with one of [7, 8, 9] left, torch is reading 8.
+        """
         running = self._unread is not None and self._unread.__reduce__()[1][0] is self
         return [self[-1 - length_hint(self._unread)]] if running else []
 

@@ -16,7 +16,11 @@ _IN_LOOP: Final = frozenset({Phase.FIRST_STEP, Phase.STEP})
 
 
 def describe_step(rank: RankContext) -> dict[str, Any]:
-    """Return the fields `step`, `after_step` and `in_first_step` for an error that comes now."""
+    """Return the fields `step`, `after_step` and `in_first_step` for an error that comes now.
+
+    A plain loop's heartbeat shows step 6 as soon as step 5 is counted, and `rank.ahead` holds until 6 begins. An error
+    in between gives `step=5, after_step=5`. An error in the forward pass of step 6 gives only `step=6`.
+    """
     if rank.heartbeat is None:
         return {"step": None}
 

@@ -48,6 +48,7 @@ class Outcome(Enum):
     """The predicted outcome of an exception in flight."""
 
     OPEN = "nothing"
+    """The outcome is uncertain."""
     CAUGHT = "it is in an except clause, or in what swallows it, and the script may go on from there"
     LEAVES = "it leaves the script"
 
@@ -70,7 +71,11 @@ def predict_safely(error: BaseException, thread: int, script: CodeType) -> Outco
 
 
 def _analyze_stack(error: BaseException, innermost: FrameType | None, script: CodeType) -> Outcome:
-    """Find the frame whose handler is running, and follow the exception from there out to the script's caller."""
+    """Find the frame whose handler is running, and follow the exception from there out to the script's caller.
+
+    `called` is always the frame that `frame` has called. `how` says whether the exception certainly leaves the frames
+    so far, and whether another may have replaced it.
+    """
     trace = error.__traceback__
     frame = innermost
     called = None

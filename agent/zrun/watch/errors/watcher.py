@@ -31,6 +31,12 @@ class Watcher:
     """Reports an exception seen in two consecutive polls, and later whether it is fatal or was handled.
 
     It holds no reference to an exception between polls, because frames keep tensors alive.
+
+    After the preliminary report, the agent gets these events:
+
+        LEAVING   The bytecode shows that nothing can catch the exception (unwinding.py).
+        CAUGHT    The exception is in a handler from which the script may go on.
+        HANDLED   The exception is gone, and the script still runs.
     """
 
     def __init__(
@@ -71,7 +77,7 @@ class Watcher:
 
         while not self._stopping:
             signals = wait()
-            if signals is None:
+            if signals is None:  # the guard has disabled the wait after an error
                 time.sleep(self._wait_s)
             rank.beat()
             dump(signals or b"")

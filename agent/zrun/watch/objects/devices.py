@@ -1,4 +1,8 @@
-"""What copying state off an accelerator needs: synchronization, communicator health and page-locked host memory."""
+"""What copying state off an accelerator needs: synchronization, communicator health and page-locked host memory.
+
+The first half has helpers for streams and events, which avoid creating a CUDA context on another rank's GPU. The
+second, from `allocate_host` on, provides the host memory that receives the copies.
+"""
 
 import ctypes
 import functools
@@ -121,7 +125,10 @@ def allocate_host(size: int) -> torch.Tensor:
 
 
 def _piece_bounds(host: torch.Tensor) -> list[int]:
-    """The byte offsets at which the pieces of a contiguous tensor begin, followed by its size."""
+    """The byte offsets at which the pieces of a contiguous tensor begin, followed by its size.
+
+    With pieces of 100 bytes, a tensor of 250 bytes at address 1,030 gives [0, 70, 170, 250].
+    """
     first = -host.data_ptr() % PIECE_BYTES or PIECE_BYTES
     return [0, *range(first, host.nbytes, PIECE_BYTES), host.nbytes]
 

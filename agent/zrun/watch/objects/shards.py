@@ -157,6 +157,9 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
     """Compute the offsets for fully_shard applied on top of tensor parallelism.
 
     The inner mesh dimension was split first, so this rank has one contiguous part of its tensor-parallel shard.
+
+    Take 8 rows on a mesh (dp=2, tp=2). The rank at dp=1, tp=0 gets rows 0 to 3 from tensor parallelism, and of those
+    rows 2 and 3 from FSDP. torch marks FSDP's placement as *strided*, with a `split_factor` above 1.
     """
     begin = [0] * tensor.dim()
     size = [int(length) for length in tensor.shape]

@@ -5,6 +5,8 @@ its own later imports still need that one. This module imports only what `python
 
 So the shadowed standard modules move from `sys.modules` to `_standard`, and the script imports the user's files. The
 zrun modules that are loaded afterwards get an `__import__` of their own, which looks in `_standard`.
+
+The first functions answer a related question for the rest of zrun: whether a loaded module is the user's or installed.
 """
 
 import builtins
@@ -34,6 +36,9 @@ shadowed: set[str] = set()
 """The names of standard modules that the user's files replace."""
 shadowing_dirs: list[str] = []
 """The entries of sys.path that have such files."""
+
+
+# Telling the user's modules from installed ones
 
 
 def is_user_module(name: str) -> bool:
@@ -84,6 +89,9 @@ def _attributes(name: str) -> "dict[str, Any]":
     """Return a module's namespace. Ordinary attribute access would make a lazy module load itself."""
     module = sys.modules.get(name)
     return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+
+
+# Files that shadow standard modules
 
 
 def script_dir() -> str | None:

@@ -3,6 +3,12 @@
 The script's own hang detection is suspended while they run. Those that join a process group become ranks
 (worker/spawned), and any others cause a warning. The workers that multiprocessing starts are registered by
 spawned/starts.py. Any other child is recognized from /proc.
+
+The rank tells the agent through three flags in its heartbeat:
+
+    REPLACED          Children train now, so this process will show no progress.
+    UNWATCHED         They have not become ranks, so nobody would notice their hang.
+    AWAITS_CHILDREN   The script is blocked in `join` or `wait` on a child that is a rank.
 """
 
 import os
@@ -56,7 +62,7 @@ class Worker:
 
 
 workers: Final[list[Worker]] = []
-"""The newest generation of this rank's workers."""
+"""The latest set of workers that were alive together, such as those of one call of mp.spawn."""
 added_ranks: Final[set[int]] = set()
 """The pids of the children that run the whole script, as Lightning's do. The agent watches and signals them."""
 
@@ -111,6 +117,7 @@ class ScriptChildren:
         """Warn once that the children are not watched, unless they have become ranks or may still do so."""
         if self._warned:
             return
+        # The variable names the file with which a child can become a rank. Only a job's single rank offers one.
         may_join = bool(env.get(env.INVITATION))
         if may_join:
             is_due = self._have_stepped() or time.monotonic() >= self._found_at + JOIN_S
@@ -154,6 +161,8 @@ class Termination:
             if self._signalled is not None:
                 return
             self._signalled = set()
+            # `command` follows the launches that zrun has taken over from this script. `has_own_peers` means that the
+            # script is rank 0 of a group with its children, so they train although it does too.
             command = self._rank.command
             is_launching = command is not None and (command.has_launched() or command.running())
             has_trainers = self._rank.has_own_peers or not _trains_itself(self._rank)

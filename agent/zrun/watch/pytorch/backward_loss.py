@@ -45,6 +45,15 @@ class BackwardLoss:
     A device's scalar goes into the queue `_reports` as a copy, and each update adds an empty report as an end mark. The
     queue delivers them in order once the device has computed them, and the sum is formed on the host. So the host
     never waits, and no tensor of the script is kept beyond its update.
+
+    Step 7, with two micro-batches, goes like this:
+
+        backward()          `_add` queues 0.4, and opens a sum
+        backward()          `_add` queues 0.3
+        optimizer.step()    `end_step` queues the end mark, which alone carries the step's number
+        then or later       `_deliver` gets all three, and records 0.7 for step 7
+
+    `_steps.calls` counts the returns from `optimizer.step()`. If it has changed, an update has happened meanwhile.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -65,9 +74,9 @@ class BackwardLoss:
 
         self._in_backward = False
         self._open_at: int | None = None
-        """The number of optimizer calls at the first scalar that has no end mark yet."""
+        """The value of `_steps.calls` when the current sum began. None if every queued scalar has its end mark."""
         self._update_began_at: int | None = None
-        """The number of optimizer calls at the start of the latest update. It is current while a closure runs."""
+        """Its value when `optimizer.step()` was last entered. While both are equal, a backward pass is a closure's."""
 
         self._sum = 0.0
         self._sum_is_scaled = False
@@ -197,7 +206,7 @@ class BackwardLoss:
         return [scaler for scaler in self._scalers if getattr(scaler, "_scale", None) is not None]
 
     def _end_later_update(self) -> None:
-        """End the sum of an update that has not completed a step, because another optimizer had done that."""
+        """End the open sum if an update has followed it without counting as a step, as a GAN's second one does."""
         if self._open_at not in (None, self._steps.calls):
             self._end_update(self._training.step)
 

@@ -8,6 +8,12 @@ The hooks see when a batch is *read*, which is not always when it is used:
 
 During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received. A
 stream's batch has no name until it has arrived.
+
+To *show* a batch is to put its id into the heartbeat and the log, so that a crash or a hang can be blamed on it. To
+*record* it is to write its samples and its step to the rank's file of batches. A *pass* is one iteration over a loader.
+
+Each read goes through three classes. `BatchNamer` names the batch, `ReadAhead` says which batch the script gets in
+return, and `ReceivedBatches` shows and records that batch.
 """
 
 import dis
@@ -56,6 +62,13 @@ class ReadAhead:
     A *burst* is a run of reads with no computation between them. A prefetcher that is `ahead` by n batches shows as a
     first burst of n + 1 reads, followed by single reads. Until the second burst has ended, `ahead` is None, and every
     batch that the script may have received is named.
+
+    For example, by the lengths of the bursts:
+
+        1, 1, 1    ahead = 0    an ordinary loop
+        2, 1, 1    ahead = 1    a prefetcher, whose read of batch 3 hands out batch 2
+        2, 2, 2    ahead = 0    two micro-batches in each step
+        9, 1, 1    ahead = 0    too many for a prefetcher, so the script has skipped batches
     """
 
     def __init__(self, name: str) -> None:
@@ -137,7 +150,11 @@ class ReceivedBatches:
         return torch.autograd._get_sequence_nr(), self._optimizers.calls  # type: ignore[attr-defined]  # noqa: SLF001
 
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
-        """Show and record the batches that a read has given to the script."""
+        """Show and record the batches that a read has given to the script.
+
+        They join the current batch if they are further micro-batches of it, and otherwise begin a new one. Batches that
+        are only read to return a resumed loader to its position (`rereading`) are left out.
+        """
         computed = self.computed()
         is_full = self._parts >= _MAX_PARTS
         if not training or computed != self._computed or is_full or (ends_pass and not batches):
@@ -246,6 +263,7 @@ class BatchNamer:
             if self._reading is not None:
                 received.for_all_ranks.append(self._reading)
             return
+        # `parts` holds each listener's own state for the pass, under that state's class.
         if ReadAhead not in record.parts:
             if self._reading is None and record.indices is None:
                 self._rank.show_batch(None)

@@ -51,6 +51,7 @@ class _Worker:
     requests: dict[int, list[int]]
     """The indices of the batches that it has not delivered, by torch's number for them."""
     is_awaited: bool
+    """The rank was waiting for one of those batches."""
     describe_read: DescribeRead | None
 
     @property
@@ -64,6 +65,12 @@ class DeadWorkers:
 
     An exception ends an iterator while it unwinds. So the workers are noted as soon as torch raises, and examined only
     once the error is known to end the script.
+
+    failed_batches.py installs the hooks, which lead to these calls:
+
+        follow        A pass over a loader begins. Its PassRecord will have the indices that each worker was sent.
+        note_error    torch raises, in a read or in its SIGCHLD handler. Each worker is copied into a `_Worker`.
+        _examine      The error is fatal. The stack and the sample are attached to it, for the report.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -162,6 +169,7 @@ class DeadWorkers:
 
     def _search(self, worker: _Worker, indices: list[int]) -> int | None:
         """Return the sample at which a new process ends as the worker did."""
+        # Shared memory with one byte per sample, in which the child's progress outlives its crash.
         with mmap.mmap(-1, len(indices)) as begun:
             # It is no worker of a DataLoader, because torch would raise its death in the main thread.
             pid = os.fork()

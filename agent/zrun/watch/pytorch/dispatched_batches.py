@@ -3,6 +3,10 @@
 The other ranks receive their batches on the device, where zrun does not look. But before each round, rank 0 sends them
 a pickled description of its tensors. The names travel as one more attribute of that description, in built-in types. So
 they need no collective of their own, and a rank without these hooks ignores them.
+
+A *round* is one call of `DataLoaderDispatcher._fetch_batches`. In it, rank 0 normally reads one batch per rank and
+concatenates them. Each rank later gets a slice, its *share*. A batch's *name* is the id by which a fault is blamed on
+it.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -46,6 +50,7 @@ class DispatchNamer:
         self._advancing: _Pass | None = None
 
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        """Wrap the dispatcher's `__iter__`. `_advancing` tells `fetch` which pass it is being called for."""
         batches = original(loader)
         if self._rank.names_batches or not self._observers.training.in_training_thread():
             yield from batches
@@ -69,6 +74,7 @@ class DispatchNamer:
         self._received.add(share, current.name, training=not (is_evaluation or self._rank.rereading))
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:
+        """Surround `_fetch_batches`, which runs at the `yield`. Meanwhile, batch_ids.py fills `for_all_ranks`."""
         current = self._advancing
         if current is None or self._rank.names_batches or not self._observers.training.in_training_thread():
             return
@@ -89,6 +95,7 @@ class DispatchNamer:
         current.fetched_rounds += 1
 
     def describe(self, *_: Any, **__: Any) -> Observation:
+        """On rank 0, attach the names to the description that Accelerate's `get_data_structure` returns."""
         batches = self._received.for_all_ranks
         if not batches or not self._observers.training.in_training_thread():
             return

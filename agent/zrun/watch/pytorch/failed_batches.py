@@ -2,6 +2,9 @@
 
 Reading changes a dataset that has a generator or a cache of its own. So the search waits until the error is known to
 end the script, and an error that the script catches costs nothing.
+
+`install` also sets up the two related searches: errors/samples.py for a single sample that raises, and dead_workers.py
+for a sample that kills a loader's worker.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes

@@ -1,11 +1,23 @@
 """Tells the loaders that a script trains on from those that it evaluates with, and names their datasets.
 
-A PassRecord says whether a read is surely an evaluation's, which Trainer and Lightning declare. A plain loop may not,
-so there the evidence is what follows a read.
+restart/bad_samples.py needs this, because it may replace a bad sample only in training data. A *pass* is one iteration
+over a loader. Its PassRecord (steps/reads.py) knows an evaluation if gradients are off or the rank is in that phase.
+Trainer and Lightning always declare the phase. A plain loop may give neither sign, so there the evidence is what
+follows a read.
 
 A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
 and a forward pass with gradients follows, but no `model.eval()`. Loaders that one `for` statement reads together, as
 through `zip`, count as one. Any other round with several loaders proves nothing: one of them may be a validation set.
+
+With the loaders A and B:
+
+    read A, forward, backward                           A is trained on
+    read A and B through one `zip`, forward, backward   both are
+    read B, read A, forward, backward                   nothing is proved
+    after some training, read B three times             B is taken for an evaluation
+
+A loader's *lead* is the number of reads before the script first trains on a pass: 1, or more with a prefetcher. Its
+*source* is a name for its dataset that is the same in every attempt.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes

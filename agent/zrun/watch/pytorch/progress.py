@@ -1,4 +1,8 @@
-"""Tracks and times batch reads, and corrects the step count for steps that are skipped or are not training."""
+"""Tracks and times batch reads, and corrects the step count for steps that are skipped or are not training.
+
+These are four small features of the hook table, with one installer each. Their generators run around the hooked call,
+which happens at the `yield`. The *time account* divides a rank's time into parts, such as waiting for data.
+"""
 
 import functools
 from typing import Any
@@ -35,6 +39,7 @@ def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
 
 
 def install_state_initialization(patches: Patches, rank: RankContext) -> None:
+    """Ignore the dummy step with which torch.distributed.checkpoint creates an optimizer's state."""
     Observers(patches, rank).ignore_steps("_init_optim_state")
 
 
@@ -43,6 +48,7 @@ def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation
     rank = observers.rank
     if rank.data_position_unknown and record.in_training_thread and not record.is_evaluation:
         _warn_if_restarted(rank, batches)
+    # A Session with zrun's own Loader reports its waits itself.
     if rank.has_loader or not record.in_training_thread:
         return
 

@@ -126,7 +126,12 @@ class Consensus:
         combine: Callable[[list[bytes]], bytes],
         select: Callable[[bytes, range], bytes] = lambda message, _: message,
     ) -> bytes:
-        """Combine all ranks' messages in order, and return what `select` takes from the result for this rank."""
+        """Combine all ranks' messages in order, and return what `select` takes from the result for this rank.
+
+        On the way up, each rank passes `combine` its own message and its children's. On the way down, `select` cuts the
+        result to what a child's subtree needs. A subtree is a range of ranks, whose first is the child itself.
+        `meeting` shows the watchdog that the training thread waits for other ranks.
+        """
         channel = self._channel
         if channel is None:
             return own
@@ -155,7 +160,10 @@ class Consensus:
 
 
 def _pack(held: _Held) -> bytes:
-    """Encode a message, with one line for each value. JSON escapes the tabs and newlines within a value."""
+    """Encode a message, with one line for each value. JSON escapes the tabs and newlines within a value.
+
+    If ranks 0 to 2 have "a" and rank 3 has "b", the lines are `[0,3]<tab>"a"` and `[3,4]<tab>"b"`.
+    """
     return b"\n".join(b"%b\t%b" % (_encode(runs).encode(), text) for text, runs in held.items())
 
 

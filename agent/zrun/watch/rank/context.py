@@ -3,6 +3,14 @@
 The bootstrap initializes it, and other code gets it from `current_rank()`. It is a singleton because file descriptors,
 signal handlers and the heartbeat belong to the process. A forked child, such as a DataLoader worker, detaches from it
 so that it cannot report as the rank. Without an agent, reporting does nothing. This module must not import torch.
+
+A rank reaches its agent in three ways:
+
+    heartbeat   shared memory with its current step, phase and flags, which also brings the agent's requests
+    notes       a file of events, such as warnings and error reports
+    spools      its stdout and stderr, with *markers* that tell the log which step and batch the next lines are from
+
+A feature keeps its own state for the rank in a *part*: `rank.part(StepData)` is the rank's one StepData.
 """
 
 import contextlib
@@ -69,7 +77,7 @@ class RankContext:
     reported_error: int = 0
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     catches_errors: bool = False
-    """zrun sees any exception before it ends the script: in a save that it has asked for, or while a launch runs."""
+    """The watcher must report no exception, because zrun will catch it: during an extra save, or a launch."""
     passes_status: bool = False
     """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
     over: bool = False
@@ -81,7 +89,7 @@ class RankContext:
     has_own_peers: bool = False
     """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
     trace: StepTracer | None = None
-    """Records each step. It is set only in a drill."""
+    """Records each step of a *drill*, which compares a run with injected faults to an undisturbed one."""
     faults: BatchObserver | None = None
     """Set in a drill that injects faults into this rank."""
     first_steps: StepProfiler | None = None
@@ -103,6 +111,7 @@ class RankContext:
     training: TrainingProgress | None = None
     """The rank's Training, once there is one, for the modules below steps/. All others call `training_of`."""
     _shown: BatchId | None = None
+    """The batch that `show_batch` has last put into the heartbeat."""
     _shown_name: str = ""
     _marked: tuple[int, str] = (0, "")
     """The step and the batch of the last marker in the output."""

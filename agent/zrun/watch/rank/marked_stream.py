@@ -16,17 +16,20 @@ _NOTHING_UNREAD: Final = bytes(4)
 
 
 class MarkedStream:
-    """The rank's stdout or stderr, for as long as the script leaves the descriptor on the shim's channel.
+    """The rank's stdout or stderr, as long as that leads to the shim's *channel*, a pipe or a terminal.
 
-    A write to the channel wakes the shim and the console, which costs a short step more than all else that zrun does.
-    So in a step without output the marker goes to the channel's *slot*, shared memory that the shim puts before the
-    next output that it reads. The shim reads the slot only while the pipe holds output, and the rank changes it only
-    while the pipe is empty. Otherwise, and for a terminal, which has no slot, the marker goes into the channel.
+    A marker is normally written into the channel, between the script's lines. But each write wakes the shim and the
+    console, which costs a short step more than all else that zrun does. So if nothing was printed since the last
+    marker, the new one goes to the *slot*: shared memory that the shim puts before the next output that it reads.
+
+    The slot needs no lock. The shim reads it only while the pipe holds output, and the rank changes it only while the
+    pipe is empty. A terminal has no slot.
     """
 
     def __init__(self, descriptor: int, identity: tuple[int, int] | None, slot: mmap.mmap | None = None) -> None:
         self.descriptor = descriptor
         self.identity = identity
+        """The channel's device and inode. If the descriptor has others, the script has redirected it."""
         self._slot = slot
         self._written_at = 0
         """The pipe's modification time after the last marker."""

@@ -2,6 +2,11 @@
 
 Ranks that hold parts of one model replica (tensor, pipeline or context parallelism) must get the same ones. This module
 imports no part of torch that the script has not.
+
+Take 8 ranks on a mesh (dp=4, tp=2). Rank 5 has two *axes*: (1, 3, 5, 7) for data, and (4, 5) for the model. It is the
+third on its data axis, so it is `DataParallel(rank=2, size=4)`, and so is rank 4.
+
+`from_mesh` reads this from a mesh that the user has passed. Without one, `infer` works it out from the model.
 """
 
 import gc
@@ -80,6 +85,8 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
         if isinstance(group := getattr(model, "data_parallel_group", None), dist.ProcessGroup):  # as in DeepSpeed
             return from_mesh(group)
 
+    # Gather the evidence. A wrapper is (axes, mesh) of DDP or FSDP, and a layout is (mesh, placements) of a DTensor. A
+    # model split is a set of ranks over which this rank's replica is spread.
     modules = [module for model in models if isinstance(model, nn.Module) for module in model.modules()]
     wrappers = [wrapper for module in modules for wrapper in _wrappers(module)]
     layouts = {

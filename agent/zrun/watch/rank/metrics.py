@@ -61,9 +61,14 @@ def _size(values: dict[str, Any]) -> int:
 class MetricRecorder:
     """Writes a rank's reports and watches its loss. It never raises, and records nothing without an agent.
 
-    Of the names that look like a loss, those with the highest priority are watched. A run of non-finite losses is
-    announced at once if it is this process's first. Any run is announced once it lasts, so that one overflow early in
-    training does not hide a divergence later. The end of an announced run is announced too.
+    `record` writes a report, and `watch` checks it. `loss_priority` rates how much a name looks like the training loss,
+    with 0 for not at all. Only the names with the highest rating so far are watched.
+
+    A *run* is a series of consecutive reported steps whose loss is NaN or infinite. The agent is told:
+
+        at once                    of the process's first run
+        after LASTING_STEPS        of every run, so that one early overflow does not hide a later divergence
+        at the next finite loss    that an announced run has ended
     """
 
     def __init__(self, rank: RankContext) -> None:

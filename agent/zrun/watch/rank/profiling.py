@@ -1,4 +1,8 @@
-"""Records a few steps with torch.profiler when the agent asks, for `zrun profile`."""
+"""Records a few steps with torch.profiler when the agent asks, for `zrun profile`.
+
+The agent puts a *request* into the heartbeat block: a number that also encodes how many steps to record, or 0 for none.
+The rank answers in a file, with "recording" and then "done", or else with "refused" or "failed".
+"""
 
 import _thread
 import atexit
@@ -81,6 +85,7 @@ class Profiler:
             self._advance_hidden(request)
 
     def _advance(self, request: int) -> None:
+        """At the end of a step, begin a requested recording, or count the step and end the recording if it is full."""
         recording = self._recording
         if self._is_capturing():
             return
@@ -144,6 +149,7 @@ class Profiler:
         self._end_hidden("the script has ended")
 
     def _end_between_steps(self, *_: object) -> None:
+        """Handle _END_SIGNAL. If the profiler cannot stop now, `poll` sends the signal again."""
         recording = self._recording
         # After a backward pass, torch restores the thread's state, and the profiler with it.
         in_backward = self._torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public API

@@ -1,4 +1,8 @@
-"""Finds out what kind of script a rank runs, and warns of the job fields that have no effect on it."""
+"""Finds out what kind of script a rank runs, and warns of the job fields that have no effect on it.
+
+A *kind* says what runs the loop, such as Session, Trainer or plain code. `settings.limited_fields` has the fields that
+the user has set and that apply only to some kinds (core/field_effects.py).
+"""
 
 import sys
 from typing import Final

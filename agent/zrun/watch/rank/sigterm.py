@@ -1,22 +1,25 @@
 """Handles SIGTERM in a rank, and gives the script's own handlers their turn.
 
-The agent announces its own SIGTERM in the control block, and the rank then exits. Any other SIGTERM is a scheduler's
-request to preempt the job. The rank reports it and continues training, even during the preemption, because a scheduler
-may signal every process more than once.
+A SIGTERM has one of two meanings. The agent announces its own in the heartbeat block, and it means "exit now". Any
+other is a scheduler's request to preempt the job. The rank reports that request with the flag TERM_SEEN, however often
+it comes, and the agent arranges the stop.
 
-If the script installs its own handler, this module never ends the rank. An unannounced SIGTERM is still reported, so
-that the other ranks' handlers run too. Python handlers do not run during a collective, so the watcher thread also reads
-signals from a wakeup pipe.
+    The script has                     The agent's SIGTERM    A scheduler's SIGTERM
+    no handler                         raises EndedByAgent    is reported, and training goes on
+    a handler                          runs that handler      is reported, and runs the handler
+    a handler, and zrun saves for it   runs that handler      is reported, and the handler waits for the save
+
+In the last case, `hold_handler` has put a `_HeldHandler` in front of the script's. Once the stop step is saved, every
+rank calls `hand_over`, which repeats the signal for the script. The loop then goes on, since most handlers only set a
+flag. zrun saves nothing more, so the job resumes from the stop step whatever the script does afterwards.
+
+A *warning* is a signal such as SIGUSR1, which Slurm sends to the tasks of srun before their time limit. The script's
+handlers for warnings wait for the save in the same way (`_Warnings`).
+
+Python handlers do not run during a collective, so the watcher thread also reads signals from a wakeup pipe.
 
 The agent signals only the rank. If the script trains in child processes, the rank passes the agent's SIGTERM on to
 them, and waits for them before it exits, so that they can save.
-
-While zrun saves for the script, a handler comes second. `hold_handler` keeps a scheduler's SIGTERM from it, and once
-the stop step is saved, every rank calls `hand_over` with the signal that caused the stop. The loop then goes on, since
-most handlers only set a flag for it. zrun saves nothing more, so the job resumes from the stop step whatever the script
-does with the rest of its grace period.
-
-The handlers that an srun task has for Slurm's warning signals come second in the same way.
 """
 
 import _signal  # type: ignore[import-not-found]  # CPython's own

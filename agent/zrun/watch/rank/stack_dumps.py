@@ -5,7 +5,8 @@ silent, as when native code holds the GIL, STUCK_SIGNAL has faulthandler write t
 normally the main one. The others may still run, and reading their frames occasionally crashes a healthy process. Both
 are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2.
 
-A spawned loader worker runs this file by its path, so it imports only the standard library.
+A loader's worker has no watcher thread, so `serve_in_worker` starts a thread that answers WORKER_SIGNAL. A spawned
+worker runs this file by its path, under the name IN_WORKER. So the file imports only the standard library.
 """
 
 import _thread

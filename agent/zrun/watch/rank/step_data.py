@@ -25,11 +25,12 @@ class StepData:
 
     def __init__(self, rank: RankContext) -> None:
         self.replica: int | None = None
-        """Set if the batch's id is that of the global batch, and so does not tell the ranks' data apart."""
+        """This rank's data-parallel rank, if all ranks have the same id for their shares of a global batch."""
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
         self._rank = rank
         self._parts: list[tuple[str, int | None]] = []
+        """The micro-batches, such as ("[4, 9]", None) for two samples, or ("", 17) for a stream's 17th batch."""
         self._recent: deque[str] = deque(maxlen=_COMPARED)
         self._epoch_starts: deque[int] = deque(maxlen=2)
         self._is_whole_epoch = False
@@ -84,6 +85,11 @@ class StepData:
         return {"samples": self.describe(), "indices": indices, "usual_size": self._usual_size()}
 
     def epoch_place(self) -> EpochPlace | None:
+        """Return which step of its epoch this is, and the step at which the older of the last two epochs began.
+
+        With epochs from steps 1 and 101, step 103 has `place` 3 and `since` 1. The place is None if a resume may have
+        cut the epoch short.
+        """
         if not self._epoch_starts:
             return None
 
@@ -94,6 +100,8 @@ class StepData:
         """Tell the agent that the device has finished the steps before `step`, and what it computes next.
 
         After a device error, NCCL's watchdog usually aborts the process before it can report anything.
+
+        So an attempt that searches for the step of such an error waits for the device, and sends this in advance.
         """
         self._rank.note(
             RankEventKind.SYNCHRONIZED, step=step, device_step=step - 1, step_data=step_data, data=self.contents()

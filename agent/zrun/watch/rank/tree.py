@@ -3,6 +3,12 @@
 A rank has a connection to its parent and to at most four children, whatever the size of the job. Each is a gloo backend
 of two ranks, so it uses the network that the script's own gloo groups would. It is not a process group:
 torch.distributed does not list it, and the collective recorders do not see it.
+
+Every subtree is a range of ranks, with the first as its root. Of 9 ranks, rank 0 has the children 1, 3, 5 and 7, and
+each of those has the next rank as its child.
+
+Each Consensus (consensus.py) calls `open_channel`. Channels share the connections, and gloo's tags keep their messages
+apart. A rank that cannot take part any more calls `disconnect`, so that the others raise instead of waiting for it.
 """
 
 import ctypes
@@ -102,6 +108,7 @@ def reconnect() -> None:
     """Give later channels a new tree. Call it on every rank, once any has disconnected. Old channels stay closed."""
     disconnect()
     _disconnected.clear()
+    # None matches no process group, so `open_channel` connects anew. The entries stay, since their count names a tree.
     _trees[:] = [(None, tree) for _, tree in _trees]
 
 

@@ -13,6 +13,14 @@ class FrameworkSteps:
     """Passes a framework's events to the Training, in the job's step numbers.
 
     Each training of a script counts from 0, but the job's count goes on. Under a Session, the methods do nothing.
+
+    If a first training has taken 100 steps, step 1 of the second is the job's step 101. The adapter calls:
+
+        on_train_begin
+          on_step_begin, on_batches_read    before a step computes; either may begin it
+          on_step_end                       after the update
+          on_safe_point                     after the framework has logged, evaluated and saved
+        on_loop_left, on_train_end
     """
 
     def __init__(self, rank: RankContext) -> None:

@@ -35,10 +35,19 @@ class ResumeStatus(Protocol):
 
 
 class OptimizerSteps:
-    """Follows the optimizers of a process in rounds: a step is complete when an optimizer steps a second time.
+    """Counts steps from the calls of `optimizer.step()`.
 
-    The next step begins with the next read of a batch. Until then the heartbeat already shows it, but the script's
-    output still belongs to the completed one. In a loop that reads no DataLoader, it begins at once.
+    In an ordinary loop, the hooks call:
+
+        on_batch_read    Step 5 begins.
+        before_step      The update begins.
+        after_step       Step 5 is counted. The heartbeat shows step 6 already, which `rank.ahead` says, but the
+                         script's output belongs to step 5 until the next read.
+
+    In a loop that reads no DataLoader, step 6 begins at once.
+
+    Several optimizers form *rounds*, in which each steps at most once. An optimizer that repeats begins a new round,
+    and only a round's first update counts as a step. So a GAN's D, G, D, G are two steps, each counted at D.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -59,6 +68,7 @@ class OptimizerSteps:
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
         """The optimizers whose first step has been checked for being empty."""
         self._empty = False
+        """The running `optimizer.step()` only creates the optimizer's state."""
         self._inside: list[weakref.ref[Any]] = []
         """The optimizers whose `step` is running, the outermost first."""
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -146,9 +156,11 @@ class OptimizerSteps:
             self._count(optimizer)
 
     def _is_empty(self, optimizer: Any) -> bool:
-        """Return whether this is an optimizer's first step, and has no gradients other than zeros.
+        """Return whether this is a dummy first step, which only creates the optimizer's state.
 
-        A warm-up starts at a rate of 0 too, but has gradients.
+        Such a step has no gradients other than zeros. Reading them waits for the device, so that is done only on a
+        suspicion: a checkpoint has yet to be loaded, or all learning rates are 0. The rate alone proves nothing, since
+        a warm-up starts at 0 too.
         """
         if not self._is_source or optimizer in self._tried:
             return False

@@ -34,7 +34,9 @@ class ProtectionReporter:
         self.has_early_passes = False
         """The script has made a backward pass before its first step, if it ever takes one."""
         self.has_split_stream = False
+        """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
+        """The old and the new global batch size, if the attempt has resumed with another one."""
         self._rank = rank
         self._reported: tuple[object, ...] = ()
 
@@ -52,7 +54,11 @@ class ProtectionReporter:
             self.is_due = True
 
     def report(self, savers: Sequence[Saver], loop: str) -> None:
-        """Send the facts if they have changed. Protection in wire/report.py explains the values."""
+        """Send the facts if they have changed. Protection in wire/report.py explains the values.
+
+        `loop` is "session", "framework", "plain" or "no-optimizer". A plain loop that zrun could not capture is
+        reported by the reason: it runs in "spawned" processes, or inside a "generator".
+        """
         self.is_due = False
         if self._rank.rank != 0:
             return

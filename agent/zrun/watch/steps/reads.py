@@ -8,6 +8,19 @@
 It keeps a `PassRecord` for each iterator, which says which batch is being read and whether it can be training data. A
 feature calls `listen` with a `ReadListener`. The listeners nest like wrappers, in the order of `ORDER`: the first is
 called first before a read or request, and last after it.
+
+One read without workers calls the listeners' functions like this:
+
+    serve                        in order; it may return a batch itself, and so skip all below
+      observe, up to its yield   in order
+        prepare                  in order; then torch takes the indices from the sampler
+        request                  in reverse; then torch loads the batch
+      failed                     in reverse, if the read has raised
+      observe, after its yield   in reverse
+
+With workers, `prepare` and `request` are for a later batch. torch then numbers the requests of a *pass*, which is one
+iteration over the loader. `_send_idx` is the number of the next request, `_rcvd_idx` that of the next batch for the
+script, and `_task_info` has the requests whose batches the script has yet to get.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -29,13 +42,16 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import Training, training_of
 
 ORDER: Final = (
+    # Continues the saved pass of a captured loop (capture/script/passes.py).
     "loop-passes",  # after a resume it serves batches without a read, which the others must not count
+    # Seeds each batch (state/loaders/batch_seeding.py).
     "batch-seeding",  # it hides the indices in a seeded request, so the others must have seen them
-    "loader-workers",
-    "batch-ids",
-    "read-times",
+    "loader-workers",  # saves and restores the workers' generators (state/loaders/worker_pools.py)
+    "batch-ids",  # names each batch (watch/pytorch/batch_ids.py)
+    "read-times",  # times each read (watch/pytorch/progress.py)
+    # Keeps known bad samples out of the training (restart/bad_samples.py).
     "bad-samples",  # it replaces indices, so that those above record what is really read
-    "data-loader",
+    "data-loader",  # shows the watchdog that the rank waits for data (watch/pytorch/progress.py)
     "failing-sample",  # it finds the sample that bad-samples then reports
 )
 _READ: Final = "_BaseDataLoaderIter.__next__"
@@ -170,7 +186,7 @@ class Reads:
                 raise
 
     def _request(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        """Take one batch's indices from the sampler of the iterator `batches`, and let the listeners change them."""
+        """Take one batch's indices from the sampler of `iterator`, and let the listeners change them."""
         record = self._records.get(batches)
         # Persistent workers keep their iterator for the next pass.
         if record is None or (getattr(batches, "_send_idx", None) == 0 and not getattr(batches, "_num_yielded", 0)):
@@ -217,6 +233,7 @@ class Reads:
             return original(batches)
 
         self._classify(record)
+        # These are the indices that the read is expected to deliver. `_end_read` sets those that it has delivered.
         in_order = getattr(batches, "_in_order", True)
         record.indices = record.in_workers.get(getattr(batches, "_rcvd_idx", -1)) if in_order else None
 

@@ -3,6 +3,12 @@
 The agent proposes a step, raises it if a rank has already passed it, and confirms it once every rank has acknowledged.
 A rank acknowledges a step that it has not passed, and waits at its end for the confirmation. Every rank therefore acts
 at the confirmed step.
+
+Say that step 10 is proposed while rank 0 is in step 10 and rank 1 in step 11. Rank 0 acknowledges, and waits at the end
+of its step. Rank 1 cannot, so a later step is proposed, and rank 0 trains on to that one.
+
+Requests arrive in the *control block*, the part of the heartbeat block that the agent writes. Their kind is SAVE (save
+and go on), STOP (save and exit) or END (the agent is about to end the rank with SIGTERM).
 """
 
 import time

@@ -48,7 +48,7 @@ _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Ph
 """Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
 _POLL_S: Final = 0.5
 _POLLS_PER_AGE: Final = 30
-"""The pollers are due after this part of a training's age, up to `_POLL_S`: several wait for its first steps."""
+"""A training that is 3 s old runs its pollers every 3 / 30 s, because several of them wait for its first steps."""
 
 
 class StepSource(Enum):
@@ -72,7 +72,7 @@ class Training:
         """One that fails may remove itself, and others. So each loop over them checks that a saver is still there."""
         self.protection = ProtectionReporter(rank)
         self.stop_step: int | None = None
-        """The step that was last reported as saved for a stop, or as not saved. A saver may delay the stop itself."""
+        """During a stop, the step at which the agent was last told that this rank stops. None before that report."""
         self.has_stopped = False
         """The rank has obeyed a stop. If the script's signal handler lets the loop go on, nothing more is saved."""
 
@@ -270,7 +270,14 @@ class Training:
             self.stops.leave(has_handler=has_handler)
 
     def _save(self, saver: Saver, request: StopKind, *, last: bool) -> bool:
-        """Return False if the request stays pending, because the saver has postponed it or delays the stop."""
+        """Let one saver save. Return True if it has served the request, and False to ask it again after the next step.
+
+        Normally, only a postponed save gives False. The first saver of a stop has more cases:
+
+            it has postponed, and no step is reported yet    False
+            it has saved or failed, and wants no more steps  True
+            it wants another step (`delays_stop`)            False, until some rank has no time left for a step
+        """
         self._is_saving = True
         try:
             status = saver.save(request, last=last)

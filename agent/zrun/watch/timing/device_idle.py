@@ -1,4 +1,8 @@
-"""Measures how long a GPU stands idle during a read. A read that overlaps queued kernels costs nothing."""
+"""Measures how long a GPU stands idle during a read. A read that overlaps queued kernels costs nothing.
+
+ReadTimer (reads.py) calls `begin` and `end` around each read from a DataLoader. The idle time goes to the rank's
+TimeKeeper, which divides the training time into `Part`s, such as waiting for data or for the start of workers.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -14,7 +18,7 @@ from zrun.core.ipc.time_keeper import TimeKeeper
 _WORTH_TIMING_S: Final = 0.0005
 """Reads are timed on the device while they take longer than this on average, so that it adds little to their cost."""
 _MEMORY_S: Final = 5.0
-"""The most credit that long reads earn. One of this length has the next 10,000 timed."""
+"""The limit of `IdleTimer._credit_s`. After a read of 5 s, the next 10,000 reads are timed, however fast they are."""
 _MAX_PENDING: Final = 256
 
 

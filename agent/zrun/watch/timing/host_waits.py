@@ -1,6 +1,9 @@
 """Measures how long a rank waits for collectives that run on the host, such as gloo's.
 
 A collective's duration is not its cost: DDP computes on while its buckets are reduced. Only the calls that block count.
+
+The waits go to `Part.RANKS` of the *time account*, which divides a rank's time by what it was spent on. The account's
+flag SEES_WAITS says that this part is measured, so that 0 means "no waits" and not "unknown".
 """
 
 import threading
@@ -46,6 +49,7 @@ class HostWaits:
         self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._look))
 
     def _look(self, _step: int) -> None:
+        """At the end of a step, attach the hooks if there has been a collective, and then stop listening."""
         if self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return
         self._rank.step_listeners.remove(self.listener)

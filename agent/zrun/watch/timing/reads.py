@@ -1,4 +1,8 @@
-"""Charges the training thread's reads from DataLoaders to its time account, and finds the loader that costs most."""
+"""Charges the training thread's reads from DataLoaders to its time account, and finds the loader that costs most.
+
+The *time account*, which a TimeKeeper holds, divides a rank's time into parts, such as waiting for data. On a CPU, a
+read costs its whole duration. On a GPU, it costs only the time for which the device is idle, which IdleTimer measures.
+"""
 
 import sys
 import traceback

@@ -35,5 +35,6 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
     with suppress(OSError, ValueError):
         verdict = json.loads(RunFolder(newest_root).verdict.read_text())
     state = verdict.get("state")
+    # A run that has failed or was stopped resumes only with `--resume`, unless it has merely run out of time.
     needs_option = state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out")
     return state != JobState.SUCCEEDED and (not needs_option or "resume" in context.options)

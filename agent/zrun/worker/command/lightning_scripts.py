@@ -3,6 +3,9 @@
 Lightning's launcher makes its own process rank 0, and a process cannot become a watched rank halfway. Nobody can tell
 whether the program will get there, so it runs as it would behind `zrun python`. That is only safe for a plain stage
 of the command. Any other program runs as it is, and is started again if it does reach that launcher.
+
+Take `zrun bash all.sh`. A line `python fit.py` in that script is a *plain stage*: it runs in the foreground, and the
+shell waits for it. `python serve.py &` is not. The CommandFolder's context describes the command above this process.
 """
 
 import os

@@ -2,6 +2,10 @@
 
 The job is run by a takeover process, a child of this one, so it has the launcher's streams, directory and limits. It
 has a session of its own, because callers kill their launcher soon after a signal, while the job is still saving.
+
+Take `zrun bash train.sh`, whose script calls torchrun. The *host* is zrun's process that runs this command, the
+*caller* is bash, and the torchrun process is the stand-in. Host and stand-in share a CommandFolder. Its files list the
+running launches, and `ended()` gives an exit status once the whole command must end, as after a preemption.
 """
 
 import json
@@ -47,6 +51,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     if env.get("SLURM_STEP_ID") != context.slurm_step:  # its other tasks cannot see the folder
         _decline(launch, "it is a task of another srun; put zrun after srun")
         return None
+    # The command runs in several ranks of this node. Only the first may launch, and the others end with status 0.
     if context.is_spare_copy:
         folder.end(0)
     if folder.ended() is not None:
@@ -79,6 +84,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
 
     if request.exists():  # the takeover process removes it once it has accepted the launch
         return None
+    # A stage is a whole program that runs as a job, without a launcher, so it keeps its own status.
     return _LAUNCHER_FAILED if status and not launch.is_stage else status
 
 
@@ -114,6 +120,7 @@ def await_stop(number: int) -> None:
 
 
 def report_escape(why: str, words: list[str]) -> None:
+    """Warn that a launch runs without zrun, and show its command line without secrets."""
     folder = CommandFolder.from_env()
     redactor = Redactor(folder.context().secret_values(env.snapshot()).values() if folder else ())
     line = shlex.join(map(redactor.text, words))
@@ -140,7 +147,11 @@ def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _R
 
 
 def _await_end(folder: CommandFolder) -> NoReturn:
-    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
+    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage.
+
+    If this process is the command itself, there is no caller to wait for. A caller other than the host is killed if it
+    still lives _CALLER_ENDS_S after the last launch has ended.
+    """
     context = folder.context()
     caller = os.getppid()
     is_the_command = context.host_pid == (os.getpid() if context.job else caller)

@@ -3,6 +3,10 @@
 The worker gets a context of its own, with a heartbeat that nobody reads. If it joins a process group, member.py
 replaces that context with a rank's. `current_rank()` returns neither, so to Session and the frameworks' adapters this
 stays a process without an agent.
+
+"Its rank" is the script's process, which describes the worker in a `WorkerStart` (starts.py). The *tracker* follows the
+files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run directory
+from which a later attempt learns what to resume from.
 """
 
 import os
@@ -30,6 +34,7 @@ from zrun.worker.startup.launcher_variables import Store
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+# The features of the hook table that count steps and track saves.
 _FEATURES: Final = (
     "checkpoint-tracking",
     "resume-option",
@@ -72,7 +77,7 @@ class WorkerStart:
     trained_until: int | None
     """The last step of the attempt's earlier training, if it has had any."""
     is_copy: bool = False
-    """Whether the worker runs the script's own code, which the node's first rank starts too (startup/own_group.py)."""
+    """Its rank is not the node's first, so it may be about to duplicate that rank's training (startup/own_group.py)."""
     run_id: str = ""
     """The script's TORCHELASTIC_RUN_ID."""
 

@@ -3,6 +3,10 @@
 Until then, such a process has only the hooks of this module and of exits.py. A forked one inherits them. One that
 multiprocessing spawns gets them from entry.py, and any other from zrun's `sitecustomize`, once it imports torch.
 Most of these processes never join a group, so the rest of zrun is imported only when one does.
+
+The hooks tell a `Membership` (member.py), which makes the process a rank, of three events: `init_process_group`,
+`destroy_process_group`, and the end of the process's function. They do so only if ZRUN_INVITATION is set, with which a
+job's only rank allows its descendants to become ranks.
 """
 
 import os
@@ -95,7 +99,11 @@ class _Process:
             self._reads[str(name)] = None
 
     def _wrap_run(self, bootstrap: Any) -> None:
-        """Learn how a Process's function ends, since multiprocessing only prints its error."""
+        """Learn how a Process's function ends, since multiprocessing only prints its error.
+
+        This is called in the new process, as multiprocessing looks up `_bootstrap`, the method that calls `run`. It
+        puts a wrapper on the instance, which removes itself and calls the class's `run`.
+        """
         process = getattr(bootstrap, "__self__", None)
         if process is None:  # looked up on the class
             return

@@ -49,11 +49,17 @@ _WATCHING: Final = [
 
 
 class Membership:
-    """One process's part in its groups. `prepare` comes before each rendezvous, and `join` after it.
+    """One process's part in the script's process groups.
 
-    The script has its context already, and only tells the agent that it is in the group. Any other process needs a
-    WorkerStart. It has that from its start, or else reads it from the *invitation*, a file that starts.py removes once
-    the script trains by itself. Without one, the process is a helper of that training, and stays as it is.
+    joining.py calls `prepare` before each `init_process_group`, `join` after it, `leave` once the group is destroyed,
+    and `end` when the process's function is over. There are three kinds of process:
+
+        the script itself   `_script` is its context. It is a rank already, and only tells the agent of the group.
+        a future rank       `_start` has what it needs from the script, and `_rank` is its context once it has joined.
+        a helper            It has neither, and stays as it is.
+
+    A worker, as of mp.spawn, gets its WorkerStart as it starts. Any other process reads one from the *invitation*, a
+    file that starts.py removes once the script trains by itself. A process that finds none is a helper.
     """
 
     def __init__(self, invitation: Path) -> None:
@@ -80,8 +86,8 @@ class Membership:
             self._start = self._read_invitation()
             if self._start is None:
                 return
-            child.set_up(replace(self._start, handover=None))
-        # Before the rendezvous, no member can have added a step of this group to the ledger.
+            child.set_up(replace(self._start, handover=None))  # its saves are tracked only once it has joined
+        # Look up how far earlier groups have trained. Before the rendezvous, this group has recorded no step yet.
         self._start = replace(self._start, trained_until=child.last_step_of_attempt(self._start))
 
     def _read_invitation(self) -> WorkerStart | None:
@@ -178,6 +184,7 @@ class Membership:
 
 
 def _follow_saves() -> SaverLock | None:
+    """Begin to check whether another group saves at the same time, if the script's saves are tracked."""
     if not is_on("checkpoint-tracking"):
         return None
     from zrun.restart.script_saves import hooks

@@ -1,6 +1,8 @@
 """Notices that two of the script's process groups run at the same time, and that both save.
 
 zrun's records tell saves apart by step and rank, which such groups have in common. So a restart must not rely on them.
+
+Those records are the *ledger*, to which each rank's Tracker adds an entry for every file that the script saves.
 """
 
 import fcntl
@@ -40,6 +42,7 @@ class SaverLock:
         tracker.ledger.listeners.append(self._on_entry)
 
     def _on_entry(self, entry: Entry) -> None:
+        """If the script has written training state after its set-up, take the lock and note the time."""
         if entry["event"] != "written" or entry["kind"] != Kind.STATE or entry["setup"]:
             return
         tracker = self._tracker

@@ -6,6 +6,9 @@ saves (child.py). A forked worker is set up by a fork handler. Any other is set 
 multiprocessing prepares it. All other processes are set up only if they join a group, from a file (member.py).
 
 The workers that are alive at one time are a generation, and are numbered from 0 within it.
+
+`_Spawner.start` wraps `Process.start`. It cannot pass arguments to the fork handler or to `get_preparation_data`, which
+run inside that call, so it leaves them in the thread-local `_starting`.
 """
 
 import os
@@ -37,7 +40,8 @@ _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 """Their processes serve a pool, a manager, a loader or a save."""
 _ENTRY: Final = str(Path(__file__).with_name("entry.py"))
 _starting = threading.local()
-"""`worker` is the WorkerStart of the process that this thread is starting. `may_join` and `may_save` are for others."""
+"""Describes the process that this thread is starting. `worker` is its WorkerStart, or None if it is no worker.
+`may_join` asks for the hooks that notice a process group, and `may_save` for those that follow a helper's saves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +99,7 @@ class _Spawner:
         is_users = by_torch or own_modules.is_user_module(joining.module_of(process))
         return replace(
             self._common_start(),
+            # Unique across the job: with two ranks, rank 0's workers are 0, 2, 4 and rank 1's are 1, 3, 5.
             rank=len(script_children.workers) * rank.world_size + rank.rank,
             variables=launcher_variables.as_under_python() if by_torch and rank.world_size == 1 else {},
             is_copy=own_group.is_further_rank() and is_users,
@@ -126,6 +131,7 @@ class _Spawner:
         return "torch" in sys.modules and not is_helper and not self._trains_alone()
 
     def _trains_alone(self) -> bool:
+        """Whether the script has taken steps other than as rank 0 of a group with its children, or this is a fork."""
         rank = self._rank
         return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
 
@@ -159,6 +165,7 @@ class _Spawner:
 
 
 def _tracker() -> "Tracker | None":
+    """Return the object that follows the script's saves and loads, if any. While `paused`, it ignores file access."""
     if not is_on("checkpoint-tracking"):
         return None
     from zrun.restart.script_saves import hooks

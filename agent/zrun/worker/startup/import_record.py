@@ -2,6 +2,10 @@
 
 A library may read anything while it is imported. A standby therefore repeats the recorded imports only as long as its
 own state equals the recorded one (preload.py). Only outermost imports are listed, since they bring the rest.
+
+If a script sets HF_HOME and then imports transformers, the record has an `Import` of transformers with that variable,
+and none for the libraries that this import loads. `ImportRecorder` writes the record in a rank. Both the rank and the
+standby describe themselves with a `ProcessState`.
 """
 
 import contextlib
@@ -155,6 +159,7 @@ class ImportRecorder:
             self._record(name)
 
     def _record_import(self, name: str) -> None:
+        """File a module as zrun's own, as nested in the library import that is running, or as a new outermost one."""
         if name.startswith("zrun."):
             self._zrun_modules.append(name)
         elif is_standard(name):

@@ -1,9 +1,13 @@
-"""Gives a rank the variables that the user's own torchrun command would have given it.
+"""Gives a rank and its workers the environment variables that they would have had without zrun.
 
-The torchrun that zrun starts has other options, serves a single attempt, and must not read the user's `PET_*`.
+A rank gets those of the user's own torchrun command, from `apply`. The torchrun that zrun starts sets other values,
+because it has other options, serves a single attempt, and must not read the user's `PET_*`.
 
-The workers of `mp.spawn` would have none of these variables under `python`, unless the script has set them. A script
-may choose the very value that zrun has given, so its assignments are followed, and values are not compared.
+A worker of `mp.spawn` would have none of a launcher's variables under `python`, except those that the script sets.
+Comparing values cannot find these, since the script may set the very MASTER_PORT that zrun has chosen. So `install`
+follows the script's assignments, `as_under_python` lists the changes for a worker, and the worker calls `adopt`.
+
+The module also remembers where zrun's rendezvous store is, which own_store.py needs once the variables have changed.
 """
 
 import contextlib
@@ -107,4 +111,4 @@ def protect_snapshots() -> None:
     fault could then copy their results.
     """
     if _applied.pop(_NCCL_ERRORS, None) == env.get(_NCCL_ERRORS):
-        env.put(_NCCL_ERRORS, "3")
+        env.put(_NCCL_ERRORS, "3")  # end the process without aborting the communicator

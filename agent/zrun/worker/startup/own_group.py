@@ -1,7 +1,9 @@
 """Refuses a script that starts its own ranks if it runs once per rank, because each copy would be a whole training.
 
-A group has one rank 0. If a worker of a node's second rank is about to become that, then this rank's workers are a
-group of their own. Workers that join one group across all ranks, and helpers that join none, are left alone.
+Take `zrun --nproc-per-node 2 train.py`, where the script calls `mp.spawn`. Both copies would start a full set of
+workers. zrun notices that in a *further rank*, which is any but the first on its node: one of that rank's workers is
+about to become rank 0 of a group. Workers that join one group across all ranks, and helpers that join none, are left
+alone.
 """
 
 from collections.abc import Callable

@@ -29,10 +29,15 @@ class Pace:
     Each second that a run takes from others is paid for with 1 / share seconds of pause. A pause with idle time pays
     more, by the ratio of idle to busy time, so that a mostly idle node hardly delays its standbys. Pauses end at whole
     seconds of the wall clock. All standbys of a job then run together, and their delays to a collective do not add up.
+
+    Say that a standby has run for 50 ms and waited 20 ms for its CPU. It has taken 20 ms from others, so at a share of
+    1 % it owes 2 s, and `_paid_until` moves on by that much. A second of sleep on busy CPUs pays 1 s of such a debt. On
+    CPUs that are half idle, it pays (0.5 - 0.25) / 0.5 / 0.01 = 50 s more.
     """
 
     def __init__(self, standbys: int, cpus: int, now: float) -> None:
         self._needed = min(standbys, cpus)
+        """The number of CPUs that the node's standbys use when they all run."""
         self._share = SHARE * self._needed / standbys
         self._paid_until = now
 
@@ -66,6 +71,7 @@ class Pacer:
         self._withheld = max(0.0, len(self._cpus) - cpu_quota())
         """The CPUs that may look idle, but that a quota keeps from the job."""
         self._before = 0.0, 0.0
+        """The result of `_read_times` at the end of the last pause."""
         self._hurried = False
 
     def pause(self) -> None:

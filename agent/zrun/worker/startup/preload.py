@@ -55,15 +55,21 @@ class _Lookups:
 class Preload:
     """The modules that a standby has imported ahead of its script.
 
-    `load` repeats the imports of an earlier attempt, each with the environment variables that it had then. It stops
-    where that attempt's process differed from this one in any other way: there the script had done something of its
-    own. If the script had only imported further modules, torch's submodules are still loaded. If those were all the
-    user's, so are torch and NumPy themselves. Any other library may be what such a module was written to influence.
+    1. `load` repeats the imports that an earlier attempt has recorded (import_record.py), each with the environment
+    variables that it had then. What the script had done before an import decides whether it can be repeated:
 
-    `hide` takes the modules out of sys.modules just before the script starts, and makes this object a finder and loader
-    for them. The first import of one puts them all back, because they refer to each other. If the script has by then
-    done something other than in the earlier attempt, the rank starts over in a new interpreter. Variables that it sets
-    differently only after that import cause a warning.
+        nothing, or only set variables                  any library is loaded
+        imported the user's own modules                 only torch and NumPy, since such a module may patch the others
+        imported a package that the standby lacks       only further submodules of torch (`diverged`)
+        changed sys.path, its directory or the like     loading stops
+
+    2. `hide` takes the modules out of sys.modules just before the script starts, and puts this object on sys.meta_path.
+
+    3. The script imports one of them, so Python calls `find_spec`. If the script has by then done something other than
+    in the earlier attempt, the rank starts over in a new interpreter.
+
+    4. Otherwise `exec_module` puts all modules back at once, because they refer to each other. If the script later sets
+    a variable differently that those imports have read, it gets a warning.
     """
 
     def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
@@ -71,6 +77,8 @@ class Preload:
         self._lookups = _Lookups(pause)
         self._before = set(sys.modules)
         self._first: Import | None = None
+        """The first import that was repeated, with the state that the script must be in there. None if there is
+        none."""
         self._hidden: dict[str, ModuleType] = {}
         self._path: list[tuple[int, str]] = []
         """The entries that the imports added to sys.path, with their positions."""
@@ -129,6 +137,7 @@ class Preload:
         self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in finders]
 
     def _import(self, name: str, own: Collection[str] = ()) -> None:
+        """Import a module, and note the variables that it reads and sets. It must not import the user's, `own`."""
         before = env.snapshot()
         threads = threading.active_count()
         generators = seeds.generator_states()

@@ -73,7 +73,7 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
         seeder = _Seeder(rank, seed)
     else:
-        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # a drill compares two jobs
+        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
         job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
         seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
         _on_api_use[:] = [partial(seeder.switch, seed)]

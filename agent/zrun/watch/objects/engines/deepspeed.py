@@ -1,6 +1,11 @@
 """The adapter for DeepSpeed's engine: ZeRO stages 0 to 3, in full or mixed precision.
 
 DeepSpeed's own state dicts need pickle and fit only one world size, so this reads the partitions that they refer to.
+
+With ZeRO or mixed precision, the optimizer updates *master weights*: copies of the parameters, usually in fp32,
+flattened and split among the ranks. A `Partition` is one such tensor of this rank, and its `Segment`s say which range
+of which parameter lies where in it. Each of DeepSpeed's optimizer wrappers has its own layout, and a function below the
+class. adapter.py documents the methods.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -128,7 +133,11 @@ class DeepSpeedAdapter(EngineAdapter):
 
 
 def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
-    """Part `rank` of the concatenated parameters, which are split into parts of equal size."""
+    """Part `rank` of the concatenated parameters, which are split into parts of equal size.
+
+    Take parameters of 6 and 4 elements on two ranks. Rank 1's `tensor` has 5 elements: the last of the first parameter
+    at offset 0, and all of the second at offset 1. `padding` is the gap after each parameter.
+    """
     segments = []
     # Each parameter's start, relative to the start of this rank's part.
     position = -rank * tensor.numel()
@@ -154,6 +163,7 @@ def _stage3_partition(tensor: Any, parameters: Sequence[Any]) -> Partition:
 
 
 def _stage1_and_2(zero: Any) -> list[list[Partition]]:
+    """These stages may reorder a group before they flatten it, so put its segments back in the script's order."""
     groups = zero.round_robin_bit16_groups
     padding = getattr(zero, "round_robin_bit16_padding", [()] * len(groups))
     partitions = []

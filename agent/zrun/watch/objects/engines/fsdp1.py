@@ -2,6 +2,9 @@
 
 It yields the names, shapes and values of torch's get_state_dict(), but reads the flat shards in place. That function
 would gather and copy the state on the device at every snapshot, and step an optimizer that has no state yet.
+
+FSDP1 concatenates a module's parameters into one *flat parameter*, of which each rank keeps a slice. A `Partition` is a
+tensor of this rank, and its `Segment`s say which range of which original parameter lies where in it.
 """
 # ruff: noqa: SLF001 - FSDP1 keeps the layout of its flat parameters private
 
@@ -39,6 +42,7 @@ class Fsdp1Adapter(EngineAdapter):
         return None
 
     def parameters(self) -> Iterator[tuple[nn.Module, str, nn.Parameter | None]]:
+        """Yield (module, attribute, parameter) as the unwrapped model had them. None hides FSDP's flat parameter."""
         flat = self._flat
         if flat is None:
             return
@@ -54,6 +58,7 @@ class Fsdp1Adapter(EngineAdapter):
             yield tied.module, tied.param_name, primary[tied.prim_module, tied.prim_param_name]
 
     def weights(self) -> Iterator[Partition]:
+        """Yield this rank's shards: the flat parameter, or with `use_orig_params` each original's view of it."""
         flat = self._flat
         if flat is None:
             return
@@ -73,6 +78,7 @@ class Fsdp1Adapter(EngineAdapter):
             yield from (Partition(segment.parameter, [replace(segment, offset=0)]) for segment in segments)
 
     def pending_casts(self) -> Iterator[tuple[torch.Tensor, torch.dtype]]:
+        """Yield the tensors that FSDP's next forward pass will cast, each with its new dtype."""
         yield from self._stale_parameters()
         dtype = self.engine.mixed_precision.buffer_dtype
         if dtype is not None and self.engine._is_root is None:  # no forward pass has initialized it

@@ -1,6 +1,12 @@
 """Converts ranges of flattened parameters to rectangular shards.
 
 Checkpoints thus hold every tensor in its original shape, and load at any world size and under any other strategy.
+
+For example, elements 2 to 9 of a 3 x 4 parameter become the three shards a, b and c:
+
+    . . a a
+    b b b b
+    c c . .
 """
 
 import math
