@@ -44,13 +44,13 @@ class Watcher:
     ) -> None:
         """`script` is the code of the function that calls the script."""
         self._rank = rank
-        self._term = term
+        self._signal_pipe = term
         self._script = script
         self._stacks = stacks
         self._main = threading.main_thread().ident or 0
-        self._last = 0
+        self._last_serial = 0
         """The serial number of the exception that the previous poll saw, or 0."""
-        self._leaving = self._catching = 0
+        self._fatal_serial = self._caught_serial = 0
         """The serial numbers of the exceptions that were last reported as fatal and as caught."""
         self._analyzed: tuple[int, ...] = ()
         """The exception and its position at the last analysis, which is repeated only once they change."""
@@ -66,7 +66,7 @@ class Watcher:
     def stop(self) -> None:
         """End the thread before Python's teardown, which would abort the process if it found the thread in C++ code."""
         self._stopping = True
-        self._term.wake()
+        self._signal_pipe.wake()
         self._thread.join(_STOP_S)
 
     def _run(self) -> None:
@@ -90,8 +90,8 @@ class Watcher:
             self._stacks.look(signals)
 
     def _wait_for_signals(self) -> bytes:
-        select.select([self._term.pipe], [], [], self._wait_s)
-        return self._term.look()
+        select.select([self._signal_pipe.pipe], [], [], self._wait_s)
+        return self._signal_pipe.look()
 
     def _check_exception(self) -> None:
         error = unwinding.in_flight(self._main)
@@ -103,8 +103,8 @@ class Watcher:
             error = None  # a breakpoint in an except clause: the rank must live until the user continues
 
         serial = 0 if error is None else report.serial_of(error)
-        has_changed = serial != self._last
-        self._last = serial
+        has_changed = serial != self._last_serial
+        self._last_serial = serial
         self._wait_s = _AGAIN_S if has_changed and serial else _EVERY_S
         if has_changed:
             return
@@ -112,23 +112,23 @@ class Watcher:
         if error is not None:
             self._report_exception(error)
         elif self._rank.reported_error and not self._rank.over:
-            self._rank.reported_error = self._leaving = self._catching = 0
+            self._rank.reported_error = self._fatal_serial = self._caught_serial = 0
             self._rank.note(RankEventKind.HANDLED)
 
     def _report_exception(self, error: BaseException) -> None:
         serial = report.serial_of(error)
         if self._rank.reported_error != serial:
             report.send(self._rank, error, final=False)
-            self._leaving = self._catching = 0
+            self._fatal_serial = self._caught_serial = 0
 
         position = (serial, *unwinding.position_of(error))
-        if self._leaving != serial and self._analyzed != position:
+        if self._fatal_serial != serial and self._analyzed != position:
             self._analyzed = position
             outcome = unwinding.predict_safely(error, self._main, self._script)
             if outcome is Outcome.LEAVES and not self._rank.over:
-                self._leaving = serial
+                self._fatal_serial = serial
                 report.investigate(self._rank, error)
                 self._rank.note(RankEventKind.LEAVING)
-            elif outcome is Outcome.CAUGHT and self._catching != serial and not self._rank.over:
-                self._catching = serial
+            elif outcome is Outcome.CAUGHT and self._caught_serial != serial and not self._rank.over:
+                self._caught_serial = serial
                 self._rank.note(RankEventKind.CAUGHT)

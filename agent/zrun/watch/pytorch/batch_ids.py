@@ -157,7 +157,8 @@ class ReceivedBatches:
         """
         computed = self.computed()
         is_full = self._parts >= _MAX_PARTS
-        if not training or computed != self._computed or is_full or (ends_pass and not batches):
+        ends_current_batch = not training or computed != self._computed or is_full or (ends_pass and not batches)
+        if ends_current_batch:
             self._used = None
             self._parts = 0
             self._data.release()
@@ -200,7 +201,7 @@ class ReceivedBatches:
 class BatchNamer:
     """Follows the iterators that the training thread reads, and passes their batches to `ReceivedBatches`.
 
-    It is a listener of steps/reads.py. Throughout, `batches` is torch's iterator.
+    It is a listener of steps/reads.py.
     """
 
     def __init__(self, observers: Observers) -> None:
@@ -215,21 +216,21 @@ class BatchNamer:
         self._is_in_stream = False
         """The rank reads a stream. A loader inside that stream gives its batches to it, and not to the script."""
 
-    def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
+    def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
         """Show the batch that the rank is about to load itself. A worker's is shown when the script asks for it."""
         if record.in_training_thread and not (self._rank.names_batches or record.in_workers or record.is_stream):
-            self._wait_for(batches, record.indices)
+            self._wait_for(iterator, record.indices)
         return indices
 
-    def _wait_for(self, batches: Any, indices: Any) -> None:
-        batch = name_indexed_batch(batches._dataset, indices)  # noqa: SLF001
+    def _wait_for(self, iterator: Any, indices: Any) -> None:
+        batch = name_indexed_batch(iterator._dataset, indices)  # noqa: SLF001
         self._indices = indices
         self._reading = batch
         if batch is not None and self._rank.batch_record is not None:
             self._rank.batch_record.write(batch.name, samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
-    def read(self, batches: Any, record: PassRecord) -> Observation:
+    def read(self, iterator: Any, record: PassRecord) -> Observation:
         """Show the batch that the rank waits for, and afterwards the one that the script has received."""
         if self._rank.names_batches:
             self._guard.disabled = True  # a Session names them from now on
@@ -240,7 +241,7 @@ class BatchNamer:
         self._indices = None
         self._reading = None
         if record.in_workers or record.is_stream:
-            self._wait_for(batches, record.indices)
+            self._wait_for(iterator, record.indices)
 
         self._is_in_stream = record.is_stream
         self._data.is_reading = True
@@ -249,14 +250,14 @@ class BatchNamer:
 
         if record.is_stream and error is None:
             # zrun's seek sets the iterator's count, and so does that of a StatefulDataLoader.
-            self._reading = name_stream_batch(batches._num_yielded, content)  # noqa: SLF001
+            self._reading = name_stream_batch(iterator._num_yielded, content)  # noqa: SLF001
         elif record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
-            self._wait_for(batches, record.indices)
+            self._wait_for(iterator, record.indices)
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
-            self._end(batches, record, ends_pass=error is not None)
+            self._end(iterator, record, ends_pass=error is not None)
 
-    def _end(self, batches: Any, record: PassRecord, *, ends_pass: bool) -> None:
+    def _end(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and pass those on."""
         received = self._received
         if received.for_all_ranks is not None:
@@ -268,7 +269,7 @@ class BatchNamer:
             if self._reading is None and record.indices is None:
                 self._rank.show_batch(None)
                 return
-            record.parts[ReadAhead] = ReadAhead(received.name_pass(batches._dataset))  # noqa: SLF001
+            record.parts[ReadAhead] = ReadAhead(received.name_pass(iterator._dataset))  # noqa: SLF001
 
         reader = record.parts[ReadAhead]
         training = not (record.is_evaluation or self._rank.rereading)

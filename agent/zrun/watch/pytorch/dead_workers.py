@@ -81,12 +81,12 @@ class DeadWorkers:
         folder = spool_folder()
         self._stacks = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
 
-    def follow(self, batches: Any, record: PassRecord) -> None:
-        """Remember the iterator `batches` at the first request of a pass, if it has workers."""
+    def follow(self, iterator: Any, record: PassRecord) -> None:
+        """Remember the iterator at the first request of a pass, if it has workers."""
         if DeadWorkers not in record.parts:
             record.parts[DeadWorkers] = True
-            if batches._num_workers:
-                self._passes[batches] = record
+            if iterator._num_workers:
+                self._passes[iterator] = record
 
     def set_up_worker(self) -> Observation:
         """In a worker: put faulthandler in front of the handlers that torch installs, which still run afterwards."""
@@ -109,31 +109,34 @@ class DeadWorkers:
     def note_error(self, error: BaseException, reading: Any = None) -> None:
         """Have the workers examined if `error` ends the script. The rank was `reading` from that iterator."""
         workers = []
-        for batches, record in list(self._passes.items()):
-            if not batches._shutdown:
-                workers += self._workers_of(batches, record, is_read=batches is reading)
+        for iterator, record in list(self._passes.items()):
+            if not iterator._shutdown:
+                workers += self._workers_of(iterator, record, is_read=iterator is reading)
         samples.postpone(error, partial(self._examine, workers))
 
-    def _workers_of(self, batches: Any, record: PassRecord, *, is_read: bool) -> list[_Worker]:
+    def _workers_of(self, iterator: Any, record: PassRecord, *, is_read: bool) -> list[_Worker]:
         describe_read = None
         if self.prepare_description is not None:
-            describe_read = self.prepare_description(batches, record)
+            describe_read = self.prepare_description(iterator, record)
 
         workers = []
-        for number, process in enumerate(batches._workers):
+        for number, process in enumerate(iterator._workers):
             # torch's entry is (worker,) while a batch is outstanding, and (worker, data) once it has arrived.
-            undelivered = [task for task, entry in list(batches._task_info.items()) if entry == (number,)]
+            undelivered = [task for task, entry in list(iterator._task_info.items()) if entry == (number,)]
             info = _utils.worker.WorkerInfo(
-                id=number, num_workers=batches._num_workers, seed=batches._base_seed + number, dataset=batches._dataset
+                id=number,
+                num_workers=iterator._num_workers,
+                seed=iterator._base_seed + number,
+                dataset=iterator._dataset,
             )
             worker = _Worker(
                 process=process,
                 info=info,
-                init_fn=batches._worker_init_fn,
-                collate_fn=batches._collate_fn,
-                is_batched=batches._auto_collation,
+                init_fn=iterator._worker_init_fn,
+                collate_fn=iterator._collate_fn,
+                is_batched=iterator._auto_collation,
                 requests={task: samples.as_numbers(record.in_workers.get(task)) for task in undelivered},
-                is_awaited=is_read and batches._rcvd_idx in undelivered,
+                is_awaited=is_read and iterator._rcvd_idx in undelivered,
                 describe_read=describe_read,
             )
             workers.append(worker)

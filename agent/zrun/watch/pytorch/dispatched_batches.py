@@ -117,6 +117,7 @@ def _share_of(loader: Any, description: Any) -> list[NamedBatch]:
     """Return this rank's batch of a round. If the round is cut up in another way, return all of its batches."""
     names = getattr(description, _NAMES, [])
     ranks = loader.state.num_processes
+    # Each rank's slice is exactly one of the batches that were read only if there is a full batch per rank.
     if len(names) == ranks and (loader.batch_size is None or description.shape[:1] == (ranks * loader.batch_size,)):
         names = [names[loader.state.process_index]]
     return [

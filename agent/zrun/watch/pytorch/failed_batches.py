@@ -67,24 +67,24 @@ class FailedBatch:
         if not self.is_batched:
             order = {"sampler": OwnRequests(index for (index,) in requests), "batch_size": None}
         options = order | self.worker_options
-        batches = iter(DataLoader(self.dataset, collate_fn=self.collate_fn, generator=torch.Generator(), **options))
+        iterator = iter(DataLoader(self.dataset, collate_fn=self.collate_fn, generator=torch.Generator(), **options))
 
         failing = []
         for request in requests:
             try:
-                next(batches)
+                next(iterator)
             except Exception as again:
                 if type(again) is not type(error) or not samples.is_from_dataset(again):
                     raise
                 failing.append(request)
-        next(batches, None)  # ends the worker
+        next(iterator, None)  # ends the worker
         return failing
 
 
-def _postpone_search(workers: DeadWorkers, batches: Any, record: PassRecord, error: BaseException) -> None:
+def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, error: BaseException) -> None:
     """Leave a search on the error of a failed read. It runs only if that error ends the script."""
     if worker_deaths.may_be_death(error):
-        workers.note_error(error, batches)
+        workers.note_error(error, iterator)
     if isinstance(error, StopIteration) or record.is_stream:
         return
 
@@ -92,16 +92,16 @@ def _postpone_search(workers: DeadWorkers, batches: Any, record: PassRecord, err
     options = {}
     if samples.is_from_unhooked_worker(error):  # a worker that is not forked takes too long to start
         indices = samples.as_numbers(record.indices)
-    elif batches._num_workers:  # the dataset may work only after `worker_init_fn`
+    elif iterator._num_workers:  # the dataset may work only after `worker_init_fn`
         options = {
             "num_workers": 1,
             "multiprocessing_context": "fork",
-            "worker_init_fn": batches._worker_init_fn,
+            "worker_init_fn": iterator._worker_init_fn,
             "timeout": _WORKER_TIMEOUT_S,
         }
 
     if indices:
-        failed = FailedBatch(indices, batches._dataset, batches._collate_fn, batches._auto_collation, options)
+        failed = FailedBatch(indices, iterator._dataset, iterator._collate_fn, iterator._auto_collation, options)
         samples.postpone(error, failed.search)
 
 

@@ -43,17 +43,17 @@ def install_state_initialization(patches: Patches, rank: RankContext) -> None:
     Observers(patches, rank).ignore_steps("_init_optim_state")
 
 
-def _read(observers: Observers, batches: Any, record: PassRecord) -> Observation:
+def _read(observers: Observers, iterator: Any, record: PassRecord) -> Observation:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
     rank = observers.rank
     if rank.data_position_unknown and record.in_training_thread and not record.is_evaluation:
-        _warn_if_restarted(rank, batches)
+        _warn_if_restarted(rank, iterator)
     # A Session with zrun's own Loader reports its waits itself.
     if rank.has_loader or not record.in_training_thread:
         return
 
     if observers.training.source is StepSource.OPTIMIZERS:
-        observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
+        observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(iterator))
     rank.raise_flag(Flag.IN_LOADER)
     yield
     rank.lower_flag(Flag.IN_LOADER)
@@ -68,31 +68,31 @@ def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observat
         timer.end(workers, persistent=getattr(loader, "persistent_workers", False))
 
 
-def _time_read(timer: ReadTimer, batches: Any, record: PassRecord) -> Observation:
+def _time_read(timer: ReadTimer, iterator: Any, record: PassRecord) -> Observation:
     """Charge a read to the time account. The first waits for the workers' start, and the last one for their end."""
-    workers = getattr(batches, "_num_workers", 0)
+    workers = getattr(iterator, "_num_workers", 0)
     is_first_or_last = workers and (
-        not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1)
+        not getattr(iterator, "_num_yielded", 1) or not getattr(iterator, "_tasks_outstanding", 1)
     )
     if record.in_training_thread and timer.begin(Part.WORKERS if is_first_or_last else Part.DATA):
         yield
-        timer.end(workers, persistent=getattr(batches, "_persistent_workers", False))
+        timer.end(workers, persistent=getattr(iterator, "_persistent_workers", False))
 
 
-def _warn_if_restarted(rank: RankContext, batches: Any) -> None:
+def _warn_if_restarted(rank: RankContext, iterator: Any) -> None:
     """Warn once if a resumed script restarts its DataLoader, which repeats some samples and omits others."""
     rank.data_position_unknown = False
-    if rank.rank == 0 and getattr(batches, "_num_yielded", 1) == 0:
+    if rank.rank == 0 and getattr(iterator, "_num_yielded", 1) == 0:
         rank.warn(
             "training resumed from a saved step, but its DataLoader starts at the first batch, so data may be "
             "read twice; pass a zrun.worker.Loader to Session, or skip to the step that steps() yields"
         )
 
 
-def _is_exhausted(batches: Any) -> bool:
+def _is_exhausted(iterator: Any) -> bool:
     """Return whether the iterator is known to be exhausted, which requires a length."""
     try:
-        return bool(batches._num_yielded >= len(batches._index_sampler))  # noqa: SLF001 - no public API
+        return bool(iterator._num_yielded >= len(iterator._index_sampler))  # noqa: SLF001 - no public API
     except Exception:  # an iterable dataset, or a sampler without a length
         return False
 

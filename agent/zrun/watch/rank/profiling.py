@@ -87,7 +87,7 @@ class Profiler:
     def _advance(self, request: int) -> None:
         """At the end of a step, begin a requested recording, or count the step and end the recording if it is full."""
         recording = self._recording
-        if self._is_capturing():
+        if self._is_capturing_graph():
             return
 
         if recording is None:
@@ -153,7 +153,7 @@ class Profiler:
         recording = self._recording
         # After a backward pass, torch restores the thread's state, and the profiler with it.
         in_backward = self._torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public API
-        if recording is not None and recording.must_end and not (in_backward or self._is_capturing()):
+        if recording is not None and recording.must_end and not (in_backward or self._is_capturing_graph()):
             self._end_hidden(recording.must_end)
 
     def poll(self, at_boundary: bool) -> None:
@@ -212,7 +212,7 @@ class Profiler:
 
     # Helpers
 
-    def _is_capturing(self) -> bool:
+    def _is_capturing_graph(self) -> bool:
         cuda = self._torch.cuda
         return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
 

@@ -118,10 +118,10 @@ class SigtermHandler(SignalPipe):
 
         Call before Python's teardown, which would restore the default action and let a scheduler cut it short.
         """
-        if self._ours():
+        if self._is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
-    def _ours(self) -> bool:
+    def _is_installed(self) -> bool:
         return signal.getsignal(signal.SIGTERM) == self.handle
 
     def _block(self) -> None:
@@ -134,7 +134,7 @@ class SigtermHandler(SignalPipe):
 
     def _disarm(self) -> None:
         """In a forked child, restore the default action and detach from the wakeup pipe."""
-        if self._ours():
+        if self._is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if threading.current_thread() is threading.main_thread():
             signal.set_wakeup_fd(-1)
@@ -145,7 +145,7 @@ class SigtermHandler(SignalPipe):
         if _passed_to_launch(self._rank):
             return
         # After the hand-over, a handler may restore this one and repeat the signal, to get the default action.
-        if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._ours()):
+        if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._is_installed()):
             _ask_preemption(self._rank)
             return
 
@@ -164,7 +164,7 @@ class SigtermHandler(SignalPipe):
                 _ask_preemption(self._rank)
             else:
                 self._workers.terminate()
-                if self._ours():
+                if self._is_installed():
                     self._end_at = self._end_at or time.monotonic() + _UNWIND_S
 
         is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at

@@ -67,13 +67,13 @@ class OptimizerSteps:
 
         self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
         """The optimizers whose first step has been checked for being empty."""
-        self._empty = False
+        self._in_empty_step = False
         """The running `optimizer.step()` only creates the optimizer's state."""
-        self._inside: list[weakref.ref[Any]] = []
+        self._running: list[weakref.ref[Any]] = []
         """The optimizers whose `step` is running, the outermost first."""
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
         """The optimizers that have stepped in the current round."""
-        self._marked = 0
+        self._output_step = 0
         """The step to which the script's output belongs."""
         self._batch_read = False
         """A batch was read for the current step."""
@@ -85,7 +85,7 @@ class OptimizerSteps:
     @property
     def is_real_update(self) -> bool:
         """Whether the `optimizer.step()` that has just been called trains."""
-        return not (self.ignore_steps or self._empty)
+        return not (self.ignore_steps or self._in_empty_step)
 
     def follow_resume(self, resume: ResumeStatus) -> None:
         """Allow for the empty step with which a script may create the optimizer's state before it loads."""
@@ -121,28 +121,28 @@ class OptimizerSteps:
         """Note that `optimizer.step()` has been called."""
         if self.ignore_steps:
             return
-        if self._inside:
+        if self._running:
             self._unwind(optimizer)  # if its last step raised, its end was never seen
-        if not self._inside:
-            self._empty = not self._training.step and self._is_empty(optimizer)
-            if not self._empty:
+        if not self._running:
+            self._in_empty_step = not self._training.step and self._is_empty(optimizer)
+            if not self._in_empty_step:
                 self._training.before_update(optimizer)
             if self._rank.ahead and optimizer in self._round:
                 self._begin_next()
-        self._inside.append(weakref.ref(optimizer))
+        self._running.append(weakref.ref(optimizer))
 
     def after_step(self, optimizer: Any) -> None:
         """Note that `optimizer.step()` has returned, and count a step if this completes one."""
         if self.ignore_steps:
             return
         self.calls += 1
-        if not self._inside:  # GradScaler has skipped the update
+        if not self._running:  # GradScaler has skipped the update
             self._training.before_update(optimizer)
         self._unwind(optimizer)
-        if self._inside:
+        if self._running:
             return
-        if self._empty:
-            self._empty = False
+        if self._in_empty_step:
+            self._in_empty_step = False
             return
 
         source = self._training.source
@@ -207,13 +207,13 @@ class OptimizerSteps:
     def _unwind(self, optimizer: Any) -> None:
         """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
         outer = []
-        for inside in self._inside:
+        for inside in self._running:
             running = inside()
             if running is optimizer:
                 break
             if running is not None:
                 outer.append(inside)
-        self._inside = outer
+        self._running = outer
 
     def may_complete_step(self, optimizer: Any) -> bool:
         """Return False for an update that follows the one with which this source has counted the step, as in a GAN."""
@@ -234,14 +234,14 @@ class OptimizerSteps:
 
         self._batch_read = False
         step = self._training.step
-        if self._marked < step:
-            self._marked = step
+        if self._output_step < step:
+            self._output_step = step
             self._rank.mark_step(step, None, time.time())
         self._rank.announce_step(step + 1)
 
     def _begin_next(self) -> None:
-        self._marked = self._training.step + 1
-        self._training.begin_step(self._marked)
+        self._output_step = self._training.step + 1
+        self._training.begin_step(self._output_step)
 
     def stepping(self) -> list[Any]:
         """Return the optimizers that step once in each step."""

@@ -84,11 +84,11 @@ class PassRecord:
     parts: dict[type, Any] = field(default_factory=dict)
     """What the listeners know about the pass, by its class."""
 
-    def note_request(self, batches: Any, indices: Any) -> None:
+    def note_request(self, iterator: Any, indices: Any) -> None:
         """Record the indices that the iterator is about to load. A listener that replaces them calls this again."""
         kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
-        if hasattr(batches, "_send_idx"):
-            self.in_workers[batches._send_idx] = kept
+        if hasattr(iterator, "_send_idx"):
+            self.in_workers[iterator._send_idx] = kept
         else:
             self.indices = kept
 
@@ -165,10 +165,10 @@ class Reads:
             self._wrappers.pop(target).remove()
         return sorted(users, key=lambda listener: ORDER.index(users[listener].feature.name))
 
-    def _begin_pass(self, batches: Any) -> PassRecord:
-        is_stream = isinstance(getattr(batches, "_dataset", None), IterableDataset)
-        record = PassRecord(is_stream, isinstance(getattr(batches, "_index_sampler", None), OwnRequests))
-        self._records[batches] = record
+    def _begin_pass(self, iterator: Any) -> PassRecord:
+        is_stream = isinstance(getattr(iterator, "_dataset", None), IterableDataset)
+        record = PassRecord(is_stream, isinstance(getattr(iterator, "_index_sampler", None), OwnRequests))
+        self._records[iterator] = record
         self._classify(record)
         return record
 
@@ -185,20 +185,20 @@ class Reads:
             if not self._guard.absorbs(failure):
                 raise
 
-    def _request(self, original: Callable[[Any], Any], batches: Any) -> Any:
+    def _request(self, original: Callable[[Any], Any], iterator: Any) -> Any:
         """Take one batch's indices from the sampler of `iterator`, and let the listeners change them."""
-        record = self._records.get(batches)
+        record = self._records.get(iterator)
         # Persistent workers keep their iterator for the next pass.
-        if record is None or (getattr(batches, "_send_idx", None) == 0 and not getattr(batches, "_num_yielded", 0)):
-            record = self._begin_pass(batches)
+        if record is None or (getattr(iterator, "_send_idx", None) == 0 and not getattr(iterator, "_num_yielded", 0)):
+            record = self._begin_pass(iterator)
         if record.is_ignored:
-            return original(batches)
+            return original(iterator)
 
         record.skip = 0
         for guard, prepare in self._preparing:
             try:
                 if not guard.disabled:
-                    prepare(batches, record)
+                    prepare(iterator, record)
             except Exception as failure:
                 if not guard.absorbs(failure):
                     raise
@@ -206,71 +206,74 @@ class Reads:
         if record.is_empty:
             raise StopIteration
         for _ in range(record.skip):
-            original(batches)
-        indices = original(batches)
+            original(iterator)
+        indices = original(iterator)
         if not record.is_stream and _READ in self._wrappers:  # only a read takes them out again
-            record.note_request(batches, indices)
+            record.note_request(iterator, indices)
 
         for guard, request in self._requesting:
             try:
                 if not guard.disabled:
-                    indices = request(batches, record, indices)
+                    indices = request(iterator, record, indices)
             except Exception as failure:
                 if not guard.absorbs(failure):
                     raise
         return indices
 
-    def _read(self, original: Callable[[Any], Any], batches: Any) -> Any:
+    def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
         read = partial(self._observe, original)
         for serve in self._serving:
             read = partial(serve, read)
-        return read(batches)
+        return read(iterator)
 
-    def _observe(self, original: Callable[[Any], Any], batches: Any) -> Any:
+    def _observe(self, original: Callable[[Any], Any], iterator: Any) -> Any:
         """Read one batch. Each observer runs up to its `yield` before the read, and to its end afterwards."""
-        record = self._records.get(batches) or self._begin_pass(batches)
+        record = self._records.get(iterator) or self._begin_pass(iterator)
         if record.is_ignored:
-            return original(batches)
+            return original(iterator)
 
         self._classify(record)
         # These are the indices that the read is expected to deliver. `_end_read` sets those that it has delivered.
-        in_order = getattr(batches, "_in_order", True)
-        record.indices = record.in_workers.get(getattr(batches, "_rcvd_idx", -1)) if in_order else None
+        in_order = getattr(iterator, "_in_order", True)
+        record.indices = record.in_workers.get(getattr(iterator, "_rcvd_idx", -1)) if in_order else None
 
         running: list[tuple[Guard, Observation]] = []
         outcome: _Outcome = (None, None)
         try:
             for guard, observe in self._observing:
                 try:
-                    # `next` gives None at the observer's `yield`, and True if it has returned without one.
-                    if not guard.disabled and not next(observation := observe(batches, record), True):
+                    if guard.disabled:
+                        continue
+                    observation = observe(iterator, record)
+                    has_returned = next(observation, True)  # None if the observer has paused at its `yield`
+                    if not has_returned:
                         running.append((guard, observation))
                 except Exception as failure:
                     if not guard.absorbs(failure):
                         raise
-            outcome = (original(batches), None)
+            outcome = (original(iterator), None)
             return outcome[0]
         except BaseException as error:
             outcome = (None, error)
             raise
         finally:
             try:
-                self._end_read(batches, record, running, outcome)
+                self._end_read(iterator, record, running, outcome)
             finally:
                 del outcome  # the exception's traceback refers to this frame
 
     def _end_read(
-        self, batches: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome
+        self, iterator: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome
     ) -> None:
         """Find which batch the workers have delivered, and finish the observations."""
-        outstanding = getattr(batches, "_task_info", ())
+        outstanding = getattr(iterator, "_task_info", ())
         for number in list(record.in_workers):
             if number not in outstanding:
                 record.indices = record.in_workers.pop(number)
 
         if outcome[1] is not None:
             for guard, failed in self._failing:
-                guard.wrap(failed)(batches, record, outcome[1])
+                guard.wrap(failed)(iterator, record, outcome[1])
         for guard, observation in reversed(running):
             try:
                 observation.send(outcome)

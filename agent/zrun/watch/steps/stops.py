@@ -99,7 +99,7 @@ class StopHandler:
                 self._rank.warn(f"the stop at step {step} was not confirmed in time; training continues")
                 break
             time.sleep(_POLL_S)
-            request = self._rank.stop_request() or self._again()
+            request = self._rank.stop_request() or self._read_again()
         return StopKind.NONE
 
     def on_steps_end(self, first: int, last: int) -> StopKind:
@@ -129,7 +129,7 @@ class StopHandler:
             raise SystemExit(0)
         sigterm.hand_over(self._rank)
 
-    def _again(self) -> StopRequest | None:
+    def _read_again(self) -> StopRequest | None:
         """Read the request again, because the control block appears empty while the agent writes it."""
         time.sleep(_POLL_S)
         return self._rank.stop_request()

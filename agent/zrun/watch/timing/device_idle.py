@@ -17,7 +17,7 @@ from zrun.core.ipc.time_keeper import TimeKeeper
 
 _WORTH_TIMING_S: Final = 0.0005
 """Reads are timed on the device while they take longer than this on average, so that it adds little to their cost."""
-_MEMORY_S: Final = 5.0
+_MAX_CREDIT_S: Final = 5.0
 """The limit of `IdleTimer._credit_s`. After a read of 5 s, the next 10,000 reads are timed, however fast they are."""
 _MAX_PENDING: Final = 256
 
@@ -51,7 +51,7 @@ class IdleTimer:
     def __init__(self, keeper: TimeKeeper, device: int | None) -> None:
         self._keeper = keeper
         self._device = device
-        self._credit_s = _MEMORY_S
+        self._credit_s = _MAX_CREDIT_S
         """Each read adds its duration, less `_WORTH_TIMING_S`. Reads are timed while some credit is left."""
         self._begun: Any = None
         """The event before the current read, if that read is timed."""
@@ -66,7 +66,7 @@ class IdleTimer:
             self._begun = self._on_device(self._record)
 
     def end(self, part: Part, host_s: float) -> None:
-        self._credit_s = min(_MEMORY_S, max(0.0, self._credit_s + host_s - _WORTH_TIMING_S))
+        self._credit_s = min(_MAX_CREDIT_S, max(0.0, self._credit_s + host_s - _WORTH_TIMING_S))
         is_timed = self._begun is not None and self._on_device(lambda: self._finish(part, host_s))
         if not is_timed:
             self._keeper.add(Part.UNKNOWN, host_s)

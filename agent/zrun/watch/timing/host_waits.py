@@ -46,9 +46,9 @@ class HostWaits:
         self._time = heartbeat.time
         self._thread = 0
         self._waited_until = 0.0
-        self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._look))
+        self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._attach_if_due))
 
-    def _look(self, _step: int) -> None:
+    def _attach_if_due(self, _step: int) -> None:
         """At the end of a step, attach the hooks if there has been a collective, and then stop listening."""
         if self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return

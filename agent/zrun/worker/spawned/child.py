@@ -154,7 +154,7 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
 
 def last_step_of_attempt(start: WorkerStart) -> int | None:
     """Return `start.trained_until` as it is now. The script may have run other groups since."""
-    if start.handover is None:
+    if start.handover is None:  # saves are not tracked
         return start.trained_until
     ((worker, _),) = _current
     ledger = Ledger(Path(env.get(env.ATTEMPT_DIR)).parent, worker.attempt, worker.rank, worker.warn)
@@ -164,7 +164,7 @@ def last_step_of_attempt(start: WorkerStart) -> int | None:
 
 def report_reads(start: WorkerStart, names: list[str]) -> None:
     """Tell a new tracker of the files that the process has read before."""
-    if start.handover is None:
+    if start.handover is None:  # saves are not tracked
         return
     from zrun.restart.script_saves import hooks
     from zrun.restart.script_saves.file_events import FileEvent, Operation
@@ -176,7 +176,7 @@ def report_reads(start: WorkerStart, names: list[str]) -> None:
 def install(worker: WorkerContext, start: WorkerStart, features: list[str]) -> None:
     """Install these features, and those that track saves if the script has them."""
     hook_installer.install_in_worker(worker, features if start.handover is None else [*features, *_FEATURES])
-    if start.handover is None:
+    if start.handover is None:  # saves are not tracked
         return
     from zrun.restart.script_saves import hooks
 
