@@ -2,6 +2,10 @@
 
 A save copies the state and writes it in the background while training continues. At most one save is in flight.
 zrun.formats.checkpoint.manifest describes the directory layout and which checkpoints are valid.
+
+Three terms recur. A *fingerprint* holds the job's properties that a resume must find unchanged, such as the seed. A
+*claim* is a file by which an attempt takes the directory over from earlier ones. A `Consensus` is zrun's own connection
+among the ranks, and each call on it is a collective.
 """
 
 import secrets
@@ -43,9 +47,16 @@ from zrun.watch.rank.consensus import Consensus
 class Checkpointer:
     """One rank's access to a checkpoint directory. All ranks must create it and call its methods in the same order.
 
-    An attempt first calls `restore`, and then `claim`, which fences off earlier attempts. Each save begins with
-    `request`, which copies the state and starts the write, and ends with `settle`, which returns its result. In
-    between, the save is *in flight*.
+    At the start of an attempt:
+
+        track_frozen    optional: lets saves omit frozen weights, such as the base model under LoRA
+        roll_back       optional: chooses an older checkpoint
+        preview         optional: tells the step that would be restored
+        restore         loads the newest snapshot or checkpoint
+        claim           fences off earlier attempts
+
+    Each save begins with `request`, which copies the state and starts the write, and ends with `settle`, which returns
+    its result. In between, the save is *in flight*. `save` does both.
     """
 
     def __init__(
@@ -96,9 +107,11 @@ class Checkpointer:
         """Only the first node has the directory."""
         self._replicas = Replicas(self._consensus, on_divergence, writers)
         self._writers = writers
+        """The ranks that can write to the directory, or None if all can."""
         self.frozen: FrozenTensors | None = None
         """Set by `track_frozen`, on all ranks or on none."""
         self._sized: Comparison | None = None
+        """The comparison of the ranks' shards at which the state was last measured. Another layout gives a new one."""
         self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
@@ -116,6 +129,7 @@ class Checkpointer:
         self._elsewhere = False
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
         self._gathered: Gathered = {}
+        """The snapshots that `preview` has assembled from several nodes, so that `restore` need not do it again."""
         self._reading: int | None = None
         """The step of the checkpoint that this attempt has resumed from, which pruning must keep."""
         self._claim: FencingToken | None = None
@@ -129,6 +143,8 @@ class Checkpointer:
     def _warn_on_rank_zero(self, text: str) -> None:
         if self._rank == 0:
             self._warn(text)
+
+    # The start of an attempt
 
     def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
         """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore."""
@@ -316,8 +332,13 @@ class Checkpointer:
         """A description of the current stage of the save in flight."""
         return self._saver.doing
 
+    # Saving
+
     def capture(self, train_state: TrainState, progress: Progress) -> CapturedState:
-        """The verified state of the step just done; see zrun.state.components.verified_state."""
+        """List the state of the step just done, and find out which ranks hold equal shards. Collective.
+
+        If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
+        """
         state = capture(train_state, progress, self._replicas, self._aborted)
         if state.replicas is not self._sized:
             self._sized = state.replicas
@@ -404,6 +425,8 @@ class Checkpointer:
         self._may_write.wait(hold_s)
         started = time.monotonic() - flight.blocked_s
         try:
+            # The maximum over all ranks acts as an "or". The loss counts as finite if every rank that has a loss says
+            # so, and is unknown if no rank has one.
             facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
             any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
             flight.is_blocking = bool(any_live)

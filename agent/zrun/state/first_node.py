@@ -2,6 +2,9 @@
 
 That node's ranks write all replicated state. Every other rank sends rank 0 the little that it alone has, such as its
 generators, and at a resume reads the checkpoint through the first node's agent. Sharded state is too large to send.
+
+`connect` registers a `FirstNodeDisk` as the directory's storage on the other nodes, so the ordinary code for saves runs
+there unchanged. The file that it writes stays in memory, until `collect` sends it to rank 0.
 """
 
 import base64

@@ -18,6 +18,8 @@ class Parts:
 
     Rank r speaks for the parts r, r + world size, and so on, which are its `own`. An exchange takes one round for each
     of those. Lists have one item for each part in `own`, except those of rank 0's plan, which cover all parts.
+
+    For example, with 5 parts and 2 ranks, rank 0 speaks for parts 0, 2 and 4, and rank 1 for 1 and 3, in three rounds.
     """
 
     def __init__(self, consensus: Consensus, count: int | None = None) -> None:

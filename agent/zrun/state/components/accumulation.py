@@ -17,7 +17,14 @@ from zrun.watch.objects.wrappers import fsdp_groups
 
 
 class Accumulation:
-    """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step."""
+    """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step.
+
+    Normally a step only accumulates if no optimizer has run in it and some parameter has a gradient. Any optimizer's
+    update makes the step resumable.
+
+    With several optimizers, that can lose gradients. Say that A updates in every step, and B in every fourth. Steps 1
+    to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in `unprotected`.
+    """
 
     def __init__(self, train_state: TrainState) -> None:
         self._train_state = train_state
@@ -25,6 +32,7 @@ class Accumulation:
         self._versions: list[int] = []
         """Version counters of the trained parameters after the previous step, if no optimizer ran in it."""
         self._ran: set[int] = set()
+        """The ids of the optimizers that have run in the current step."""
         self._carried: dict[int, tuple[str, torch.Tensor, weakref.ref[torch.Tensor]]] = {}
         """By id of an optimizer that was idle in the last resumable step: its name, a parameter and its gradient."""
         self.unprotected: set[str] = set()
@@ -47,6 +55,7 @@ class Accumulation:
             self._patches.remove()
 
     def _track_idle_optimizers(self) -> None:
+        """Remember one gradient of each optimizer that has not run, to see later whether its update still uses it."""
         for name, optimizer in self._train_state.optimizers.items():
             if id(optimizer) not in self._ran:
                 for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):

@@ -29,6 +29,15 @@ def compare_parts(
     """Return, for each of this rank's parts, who holds equal shards and who writes them. Collective.
 
     The shards' tags say how they are replicated. `most_writers` and `preferred` are those of `assign`.
+
+    Rank 0's `Judge` leads three rounds. `parts.collect` sends to rank 0, and `parts.answer` returns its reply:
+
+        each part sends                                 rank 0 replies with
+        the names, shapes and offsets of its shards     each shard's unit, and the units that other parts hold too
+        one digest for each of those shared units       the disputed units, whose digests differ between parts
+        one digest for each shard of a disputed unit    verdicts: who holds equal content, and how it is stored
+
+    In a running job, a rank has only its own part, so the outer lists have one item.
     """
     # Only rank 0 ever builds the judge, inside `parts.answer`.
     judge = cache(partial(Judge, *_collect(parts, shards)))
@@ -39,6 +48,7 @@ def compare_parts(
     )
 
     def listed(asked: Sequence[list[int]]) -> list[dict[int, list[str]]]:
+        """Return, for each part, the digests of the shards in each unit that rank 0 has `asked` for."""
         return [
             {unit: [sums[index] for index in own[unit]] for unit in sorted(chosen)}
             for own, sums, chosen in zip(units, digests, asked, strict=True)
@@ -77,6 +87,7 @@ def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> 
 
 
 def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
+    """Send rank 0 the shards' metadata in two halves: names and whole shapes, and then each part's offsets."""
     condensed = [condense(own) for own in shards]
     return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
 

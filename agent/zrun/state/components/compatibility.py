@@ -1,4 +1,13 @@
-"""Checks whether a checkpoint matches the job, by comparing names, shapes, classes and the fingerprint."""
+"""Checks whether a checkpoint matches the job, by comparing names, shapes, classes and the fingerprint.
+
+A *component* is one object of the training state, such as `model`, `optimizer` or `extra:ema`. The *fingerprint* holds
+other properties of the job, such as the seed and `total_steps`. The checkpoint's manifest has these `values`:
+
+    a model's name          "began": the initial [dtype, *shape] of each tensor that training has resized or cast,
+                            or None for a tensor that training has created
+    an optimizer's name     "kind": its class; "groups": their parameters' names; "began": the initial groups, if other
+    kind/<component>        the class of a scheduler, scaler or extra
+"""
 
 import re
 from collections.abc import Collection, Mapping
@@ -25,7 +34,9 @@ class Layout:
     stateful: dict[str, str]
     tensors: dict[str, list[Any]]
     optimizers: dict[str, str]
+    """The class name of each optimizer."""
     groups: dict[str, list[list[str]]]
+    """For each optimizer, the names of the parameters in each of its initial groups."""
     lazy: frozenset[str] = frozenset()
     """Uninitialized parameters and buffers, which take any saved shape."""
 
@@ -69,6 +80,7 @@ def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> boo
 
 
 def _saved_components(manifest: Manifest) -> set[str]:
+    """Return the components in a checkpoint. A key with `/` is a part of one, and a key with `#` is bookkeeping."""
     return {key for key in manifest.values if "/" not in key and "#" not in key and key not in _NOT_COMPONENTS}
 
 

@@ -1,6 +1,11 @@
 """State that a module or optimizer adds through its own state_dict() or through state_dict hooks.
 
 Tensors that are already saved by name (parameters, buffers, optimizer state) are stored as references.
+
+For example, a quantized layer's state_dict() adds the scales of its weight. The JSON value `custom/<name>` then holds:
+
+    entries       the [key, value] pairs of that state_dict(), with a name in the place of each tensor
+    references    for each of those tensors that is saved elsewhere, the name under which it is
 """
 
 import inspect
@@ -97,6 +102,7 @@ class CustomState:
             return
 
         state: dict[Any, Any] = {}
+        # Encoding the owner's present state collects its tensors by name. They show how to shard the loaded ones.
         templates: dict[str, torch.Tensor] = {}
         with suppress(Exception):  # it may have no state before training
             state = self._owner.state_dict().copy()

@@ -6,6 +6,8 @@ ranks the buckets determine the order of summation, so the new DDP of a resumed 
 The arrival order of the first synchronized backward pass is therefore saved. On restore, a backward pass of zeros in
 that order primes DDP to build the same buckets, without running user code. With static_graph=True, the arrival counts
 come from the first pass and the order from the second.
+
+`BucketOrder`, at the end of this file, is the entry point. The functions before it do the priming.
 """
 
 import contextlib
@@ -133,12 +135,16 @@ def prime_static(ddp: DistributedDataParallel, counts: Mapping[str, int], order:
 
 
 def _plan_passes(counts: Mapping[str, int], order: Sequence[str]) -> list[list[str]]:
-    """Plan backward passes so that each gradient arrives `counts` times, the last time in `order`."""
+    """Plan backward passes so that each gradient arrives `counts` times, the last time in `order`.
+
+    For counts {a: 1, b: 2} and the order [a, b], the passes are [b] and [a, b].
+    """
     most = max(counts.values(), default=0)
     return [[name for name in order if counts[name] >= left] for left in range(most, 0, -1)]
 
 
 def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
+    """Run a backward pass in which zero gradients arrive in `order`. Autograd visits the chain's last link first."""
     params = parameters(ddp)
     sparse = _sparse(ddp)
     with torch.enable_grad():
@@ -174,8 +180,11 @@ class BucketOrder:
         self._now: dict[str, int] = {}
         """Arrival counts in the current backward pass, ordered by latest arrival."""
         self._counts: dict[str, int] | None = None
+        """How often each gradient arrived in the first backward pass. None until that has ended."""
         self._order: list[str] | None = None
+        """The order from which DDP builds its buckets. None until it is known."""
         self._patches = acquire("bucket-order") if find_obstacle(ddp) is None else None
+        """The recording hooks. None once the order is known, or if nothing is recorded."""
         if self._patches is not None:
             for name, parameter in parameters(ddp).items():
                 self._patches.register("Tensor.register_post_accumulate_grad_hook", parameter, self._listener(name))
@@ -207,7 +216,10 @@ class BucketOrder:
             self._patches = None
 
     def state(self) -> Any:
-        """Return the order to save, or None before the first backward pass. Call between steps."""
+        """Return the order to save, or None before the first backward pass. Call between steps.
+
+        The order is a list of parameter names. With static_graph=True, the result is {"counts": ..., "order": ...}.
+        """
         self._close()
         if not self._ddp.static_graph or self._counts is None:
             return self._order

@@ -41,6 +41,7 @@ class EngineState:
             for adapter in self.adapters.values()
             if (groups := adapter.master_weights())
         }
+        """By the id of an engine's optimizer: the partitions with its master weights, group by group."""
 
     def add_components(self, optimizers: dict[str, Any], stateful: dict[str, Any]) -> None:
         """Add the engines' optimizers and schedulers, once each, whether or not the script has passed them too."""

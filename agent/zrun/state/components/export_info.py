@@ -54,7 +54,10 @@ def shared_modules(model: ModuleIndex) -> dict[str, str]:
 
 
 def expand_shared(keys: Iterable[str], shared: Mapping[str, str]) -> dict[str, str]:
-    """Map the further state dict keys that `shared_modules` implies to those in `keys`."""
+    """Map the further state dict keys that `shared_modules` implies to those in `keys`.
+
+    If `decoder` is the same module as `encoder`, the result has {"decoder.weight": "encoder.weight"}.
+    """
     known = {key: key for key in keys}
     # The deepest first, so that an outer alias also repeats the keys of the inner ones.
     for alias, first in sorted(shared.items(), key=lambda pair: -pair[0].count(".")):

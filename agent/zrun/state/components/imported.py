@@ -1,5 +1,12 @@
 """Matches an imported checkpoint to the script's objects, as their load_state_dict() methods would.
 
+An *imported* checkpoint was converted to zrun's format from another, and still has the source's keys. Its manifest
+lists `tensors` by name, and holds all else as JSON `values`, in which {"~tensor": name} stands for a tensor. For
+example, `adapt` matches:
+
+    model/module._orig_mod.fc.weight    to  model/fc.weight
+    optimizer/state/0/exp_avg           to  optimizer/model/fc.weight/exp_avg
+
 Other formats record neither ties, wrappers nor classes, and may only number an optimizer's parameters. The manifest is
 rewritten in memory; whatever still differs is reported like any other mismatch.
 """
@@ -75,7 +82,9 @@ class _Matcher:
         """The source's keys for each tensor of the script."""
 
     def match_model(self, component: str, model: ModuleIndex) -> None:
+        """Rename a model's saved tensors and extra state, and have the tensors read in the script's dtypes."""
         prefix = f"{component}/"
+        # Every key that the model's state_dict() may have, with the one name under which zrun stores that tensor.
         known = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
         known |= {alias: prefix + first for alias, first in model.aliases.items()}
         known |= {alias: known[first] for alias, first in expand_shared(known, shared_modules(model)).items()}
@@ -92,6 +101,7 @@ class _Matcher:
             ):
                 continue
             name = known.get(renamed, prefix + renamed)
+            # The script ties two weights that differ in the source. The made-up name is reported as a mismatch.
             if _content(self.tensors.setdefault(name, entry)) != _content(entry):
                 self.tensors[f"{prefix}{renamed} (not tied)"] = entry
             self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
@@ -106,7 +116,11 @@ class _Matcher:
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
 
     def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
-        """Assign the saved state to the script's parameters. A misfit goes into `kind`, and is reported from there."""
+        """Assign the saved state to the script's parameters, by name if the source has names, and else by position.
+
+        `kind` normally holds the optimizer's class. If the state does not fit, it gets a description instead, so that
+        the later comparison of classes reports "saved another kind of optimizer, now AdamW".
+        """
         saved = self.values[component]["groups"]
         wanted = self._layout.groups[component]
         kind = self._layout.optimizers[component]
@@ -146,6 +160,7 @@ class _Matcher:
         return True
 
     def match_stateful(self, component: str, stateful: Any) -> None:
+        """Match a scheduler, scaler or extra. A scheduler with other fields is reported through `kind` too."""
         if self.values[component] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
             names = [name for name in self.tensors if name.startswith(f"{component}/")]
             self.values[component] = {name.partition("/")[2]: {"~tensor": name} for name in names}

@@ -28,7 +28,16 @@ _Shape = tuple[torch.dtype, tuple[int, ...]]
 
 
 class InitialLayout:
-    """The initial shapes, dtypes and `requires_grad` flags. Create it before training."""
+    """The initial shapes, dtypes and `requires_grad` flags. Create it before training.
+
+    A save stores the results of `changed` and `save_requires_grad`. A restore compares `shapes` with the checkpoint,
+    calls `adopt`, loads the tensors, and ends with `load_requires_grad`.
+
+    Say that a buffer grows from [0, 8] to [500, 8]. The save records [0, 8] as its initial shape. The restarted script
+    builds [0, 8] again, which matches, and `adopt` resizes the buffer to [500, 8].
+
+    Tensors are named `<component>/<name>`, such as `model/fc.weight`. A ModuleIndex lists one model's tensors.
+    """
 
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._began = {
@@ -37,6 +46,7 @@ class InitialLayout:
             for name, buffer in model.buffers.items()
             for key, tensor in inner_tensors(f"{component}/{name}", buffer).items()
         }
+        """The initial dtype and shape of each buffer. A tensor subclass counts as the plain tensors inside it."""
 
         self._parameters = _parameter_shapes(models)
         self._lazy = {

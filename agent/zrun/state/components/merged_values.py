@@ -1,5 +1,8 @@
 """Merges the values of all ranks. The first holder's value is shared, and differing ones are stored by rank.
 
+*Values* are the JSON side of a state: all but its tensors. A *part* is what one rank holds, or held in a snapshot.
+`parts.collect` sends one item for each part to rank 0, and `parts.answer` returns what rank 0 computes for each.
+
 Ranks with the same keys form a group. Only its first rank sends all its values; the others send those that differ.
 """
 
@@ -50,6 +53,10 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
     `groups` pairs values with the ranks that have them, ordered by their lowest rank. `changes` has each rank's
     exceptions from its group's values. In the result, RANKS has what a rank does not share with the others, and HOLDERS
     has the ranks of each key that some ranks lack.
+
+    For example, if rank 0 has {"a": 1} and rank 1 has {"a": 2, "b": 3}, the result is:
+
+        {"a": 1, "b": 3, RANKS: {"1": {"a": 2}}, HOLDERS: {"b": [1]}}
     """
     shared: Values = {}
     own: dict[int, Values] = {}

@@ -1,5 +1,12 @@
 """Saves and restores optimizer state by parameter name, so that it loads at another world size or strategy.
 
+A save has *shards*, which are this rank's parts of named tensors, and JSON *values*, which refer to tensors by name:
+
+    optimizer                           value: the class ("kind"), and each group's settings and parameter names
+    optimizer/model/fc.weight           value: that parameter's entry in `optimizer.state`
+    optimizer/model/fc.weight/exp_avg   shard: a tensor in that entry
+    optimizer/shared                    value: the entries that belong to no parameter
+
 ZeroRedundancyOptimizer has a local optimizer for its share of the parameters. The state comes from that optimizer, and
 the hyperparameters from the outer groups, which the scheduler updates.
 """
@@ -23,7 +30,7 @@ from zrun.watch.objects.shards import Replication, Shard, is_sharded, is_wrapper
 
 Groups = list[list[torch.Tensor]]
 PARTITION_BOUND: Final = {"~partition": None}
-"""Replaces the state of a parameter that was saved as part of a partition's, and cannot be separated from it."""
+"""Stands for a parameter's state that cannot be cut out of the state of a flat tensor of DeepSpeed or FSDP1."""
 
 
 def get_class_name(optimizer: Optimizer) -> str:
@@ -161,7 +168,9 @@ class OptimizerState:
         self._names = {id(parameter): name for name, parameter in parameters.items()}
         self._began = began
         self._copies = copies
+        """Says, by a parameter's name, whether its state should be equal on all ranks."""
         self._inner = local_optimizer(optimizer)
+        """The optimizer that holds the state. It is `optimizer` itself, except under ZeroRedundancyOptimizer."""
         self.tensors: dict[str, torch.Tensor] = {}
         """The per-parameter state tensors by name, after `save` or `load`."""
 
@@ -294,11 +303,12 @@ class OptimizerState:
         return self._read(loading, key, loading.previous.get(parameter), allocator)
 
     def _read(self, loading: Loading, key: str, previous: Any, allocator: StateAllocator) -> Any:
-        """Read one entry of the state."""
+        """Read one entry of the state, into the tensors of the `previous` entry where they fit."""
         source = loading.source
         existing: dict[str, torch.Tensor] = {}
         with suppress(CheckpointError):
             encode(_plain(previous), key, existing)
+        # Reads are normally queued until `source.finish`. Some values need a tensor's content while they are decoded.
         fill = source.fill if reads_tensors(source.values[key]) else source.start_fill
 
         def tensor(name: str) -> torch.Tensor:
@@ -314,6 +324,7 @@ class OptimizerState:
 
 
 def require_portable(source: CheckpointReader, key: str) -> None:
+    """Raise CheckpointError if a parameter's saved state fits only the flat tensor that it was saved from."""
     if source.values[key] == PARTITION_BOUND:
         saved = f"{source.manifest.world_size} ranks and {source.manifest.strategy or 'the same strategy'}"
         raise CheckpointError(f"{key} is not element-wise state, so it cannot be resharded; resume with {saved}")

@@ -1,5 +1,9 @@
 """Saves and restores an optimizer that updates flat partitions, as if it updated the original parameters.
 
+DeepSpeed and FSDP1 concatenate parameters, and give each rank a flat slice, its *partition*. A *segment* is the range
+of one parameter in a partition. If a partition holds the end of `a` and all of `b`, its `exp_avg` is saved as a shard
+of `optimizer/model/a/exp_avg` and as the whole `optimizer/model/b/exp_avg`.
+
 State with one value per element, such as Adam's moments, is split by parameter. Scalars, such as the step, are repeated
 for each parameter. Any other state, such as shard-wise quantized moments, fits only the same partition.
 """
@@ -34,6 +38,9 @@ class PartitionedOptimizerState(OptimizerState):
     """Saves and loads an optimizer of an engine, such as DeepSpeed or FSDP1.
 
     `groups` has the partitions and ordinary parameters of each group, and `weights` all partitions of weights.
+
+    The base class saves and loads `optimizer.state` entry by entry. In `_save_entry` and `_load_entry`, `parameter` is
+    the key of such an entry, and so may be a partition's flat tensor.
     """
 
     def __init__(
@@ -50,6 +57,7 @@ class PartitionedOptimizerState(OptimizerState):
         listed = {id(member.tensor): member for group in groups for member in group if isinstance(member, Partition)}
         self._partitions = {**weights, **listed}
         self._masters: Groups | None = None
+        """The flat master weights of each group, if the optimizer updates those instead of the model's weights."""
         if not listed.keys() <= weights.keys():  # the engine manages the groups, and may empty them between steps
             self._masters = [[member.tensor for member in group if isinstance(member, Partition)] for group in groups]
             self._began = self._masters
@@ -109,6 +117,7 @@ class PartitionedOptimizerState(OptimizerState):
         key = self._bound_key(partition)
         tensors: dict[str, torch.Tensor] = {}
         encoded = encode(dict(state), key, tensors)
+        # State that is neither scalar nor element-wise is saved whole, and the parameters get only a placeholder.
         if any(tensor.dim() and tensor.shape != parameter.shape for tensor in tensors.values()):
             values |= {key: encoded, f"layout/{key}": self._layout(partition)}
             values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
@@ -142,6 +151,7 @@ class PartitionedOptimizerState(OptimizerState):
             saved_name = f"master/{saved_name}"
         allocator = StateAllocator(source, (saved_name, parameter), group)
         key = self._bound_key(partition)
+        # State that was saved whole can be read back if the partition is laid out as before.
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
 
@@ -157,6 +167,11 @@ class PartitionedOptimizerState(OptimizerState):
         paths = {name: path for path, name in stored[first].items()}
 
         def read(name: str) -> torch.Tensor:
+            """Return the partition's counterpart of the template's tensor `name`.
+
+            A scalar is taken from the template. Any other tensor is filled segment by segment, from the tensor at the
+            same path, such as `exp_avg`, in each parameter's state.
+            """
             target = existing.get(name)
             if not source.shape(name) and (len(first.shape) or name.endswith(_SCALARS)):
                 target = allocator.allocate(name) if target is None else target

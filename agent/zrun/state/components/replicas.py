@@ -2,6 +2,12 @@
 
 A shard is stored once only if its checksum agrees across ranks. The full comparison (comparison.py) runs when the
 layout or the result changes. Otherwise each rank sends one digest per replica group to confirm the previous result.
+
+A *replica group* is a set of ranks that hold equal shards, such as all ranks under DDP. The *layout* is the list of a
+rank's shards, with their names, dtypes, shapes and offsets.
+
+The same checksums reveal weights that have diverged: they differ between ranks although DDP should keep them equal
+(`Replication.EQUAL`), or although the script has kept them equal so far.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -49,8 +55,10 @@ class Replicas:
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
         self._groups: dict[str, tuple[str, list[int]]] = {}
+        """For each of this rank's replica groups: a digest of its shards' keys, and their indices."""
         self._count = 0
         self._first_sums: dict[str, str] = {}
+        """The checksum that each weight had when it was first found equal on all its holders."""
         self._lockstep: set[str] = set()
         """Weights that were seen to change and stay equal: the script synchronizes them itself."""
 
@@ -83,6 +91,7 @@ class Replicas:
             self._raise_everywhere(_attempt(lambda: _add_checksums(sums, shards, shared[0]))[1])
             return [sums]
 
+        # The quick check. If any rank sends None, or a group's digests differ, all ranks make the full comparison.
         digests, failure = _attempt(group_digests)
         seen = self.consensus.gather_on_rank_zero(digests)
         if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(seen)):
@@ -100,7 +109,10 @@ class Replicas:
         return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
 
     def _may_have_converged(self) -> bool:
-        """Shards that differed stay per rank, which is always safe. They are compared again at doubling intervals."""
+        """Whether to compare shards again that have differed, which is done in calls 1, 2, 4, 8 and so on.
+
+        In between, they are stored for each rank, which is always safe.
+        """
         return self._count.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
 
     def _raise_everywhere(self, problem: str | None) -> None:

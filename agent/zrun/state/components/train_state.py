@@ -1,5 +1,14 @@
 """Converts a script's training state to named shards and JSON values, and loads it back in place.
 
+A *shard* is this rank's part of a tensor. A *component* is one of the script's objects, and is of one of three kinds:
+
+    models        saved tensor by tensor, from a ModuleIndex, which lists a model's parameters, buffers and wrappers
+    optimizers    saved by parameter name
+    stateful      schedulers, scalers and extras (any further object), saved through their own state_dict()
+
+An *engine* is a wrapper such as DeepSpeed or FSDP1, which may keep the weights in flat *partitions*. Its *adapter*
+tells zrun where they are. *Custom* state is what a module or optimizer adds by overriding or hooking state_dict().
+
 The names are stable: `model/<parameter>`, `optimizer/model/<parameter>/exp_avg`, `scheduler`, `scaler` and
 `extra:<name>`. Several objects of one kind are named like `model:<key>`. In a pipeline, the stage follows:
 `model:stage-0-of-2`.
@@ -54,7 +63,7 @@ SAMPLER: Final = "data/sampler"
 
 
 class DataSource(Protocol):
-    """A Loader or a DataLoader's feeder, as far as its state is saved and audited."""
+    """A Session's source of batches (zrun's Loader, or a wrapper of a DataLoader), as far as its state matters."""
 
     @property
     def kind(self) -> str: ...
@@ -167,10 +176,15 @@ class TrainState:
         self._streams = streams
         self.loader = loader
         self._sampled = loader if loader is not None and loader.sampler is not None else None
+        """The loader, if it has a sampler whose state must be saved."""
         self.on_capture: Callable[[dict[str, Any], list[str]], None] | None = None
         """Called by `flatten` with the values, and with the reason for each piece of state that it had to omit."""
         self._deferred: list[Callable[[], None]] = []
-        """Read by `load`, applied by `resume`: an older checkpoint would not overwrite it if this load fails."""
+        """The actions that `load` has prepared and `resume` will run, such as setting modules to eval mode.
+
+        They wait until the load has succeeded everywhere, because a fallback to an older checkpoint might not undo
+        them.
+        """
 
         # How the script has set things up, so that a save can tell what training has changed.
         self._initial = InitialLayout(models)
@@ -273,6 +287,7 @@ class TrainState:
         return masters
 
     def _optimizer_states(self) -> list[OptimizerState]:
+        """Return a saver for each optimizer, and for each one nested in a wrapper that does not share its state."""
         parameters = self._master_weights()
         # A parameter that several models share keeps only its first name.
         first_names = dict[int, str]()
@@ -300,6 +315,8 @@ class TrainState:
                     )
                 states.append(state)
         return states
+
+    # Saving
 
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
         """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
@@ -409,6 +426,8 @@ class TrainState:
             self._streams.save(shards, values)
         return shards, values
 
+    # Describing the state
+
     def indexes(self) -> Mapping[str, ModuleIndex]:
         """Return the contents of each model, as of the last `flatten`."""
         return self._newest
@@ -456,6 +475,8 @@ class TrainState:
             ),
         )
 
+    # Restoring
+
     def load(self, source: CheckpointReader, skip: frozenset[str] = frozenset()) -> None:
         """Load the state in place, except the components and tensors in `skip`.
 
@@ -493,6 +514,7 @@ class TrainState:
         self._read_deferred(source, skip)
 
     def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Read the state of engines, modules and the sampler into `_deferred`, without applying it yet."""
         self._deferred = []
         read = partial(placement.read, source)
         for path, adapter in self._engines.adapters.items():
@@ -506,6 +528,7 @@ class TrainState:
             self._deferred.append(partial(self._sampled.load_sampler_state, saved))
 
     def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
+        """Read a module's non-persistent buffers and its train or eval modes. The root module has the name ""."""
         current = {f"buffers/{component}/{name}": home.get(own) for name, (home, own) in model.non_persistent.items()}
         buffers = decode(
             source.values[f"buffers/{component}"],
@@ -615,6 +638,7 @@ def _model_shards(component: str, model: ModuleIndex, without: Container[str] = 
         if (places := model.segments.get(id(tensor))) is not None:
             shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue
+        # DDP keeps synced parameters equal, and overwrites broadcast buffers with those of its first rank.
         if name in model.synced:
             copies = Replication.EQUAL
         elif name in model.broadcast:

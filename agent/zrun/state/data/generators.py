@@ -20,6 +20,9 @@ class _GeneratorSearch(Walker):
     """A short walk that looks for generators.
 
     Seeds and saved states go by a generator's position among those found, so the order must never change.
+
+    The base class walks breadth first through the `items` of containers and the `members` of objects, and yields a
+    `Found` for each reference. Its `paths` has the values that it has met, and `cut` those examined only in part.
     """
 
     max_entered = 2000

@@ -2,6 +2,12 @@
 
 It selects each rank's samples and wraps torch's DataLoader to read them. Session attaches it to a rank and restores its
 position, which is a batch number.
+
+Batches are numbered from 1 across all epochs, and that number is the *ordinal*. A *quarantined* batch is one that zrun
+skips, because it has made the job fail. Session calls `attach` and `seek`, iterates, and saves `cursor()`.
+
+There are two ways to read. For a dataset with indices, `plan` computes each batch's samples and `_mapped` loads this
+rank's share. For a stream, `_streamed` reads all samples and keeps this rank's share.
 """
 
 from collections.abc import Iterable, Iterator
@@ -39,9 +45,11 @@ class Share:
     data: Any
     parts: list[Any]
     part_weights: list[float]
+    """The factor for each micro-batch's mean loss, so that the gradient is that of the mean over the global batch."""
     samples: int
     weight: float
     skipped: list[BatchId] = field(default_factory=list)
+    """The quarantined batches just before this one."""
     indices: Any = None
     """This rank's samples, unless the data is a stream."""
 
@@ -127,14 +135,17 @@ class Loader:
 
         self._fingerprint: str | None = None
         self._place: tuple[int, int] | None = None
+        """(rank, world size). None until `attach`."""
         self._ordinal_done = 0
         self._ended: list[list[int]] = []
+        """For a stream, [global batches, samples] of each completed epoch."""
         self._quarantined: frozenset[str] = frozenset()
         self._plans: Plans | None = None
         self._reading = False
         self._known: BatchIndex | None = None
         self._sampler_state: SamplerState | None = None
         self._drawn: samplers.MaterializedOrder | None = None
+        """The epoch's whole order, if the sampler can only be iterated."""
         self._planned: dict[int, list[int]] = {}
         """Ordinal -> indices that the sampler has given for batches not yet consumed."""
         self.digest = 0
@@ -254,6 +265,7 @@ class Loader:
         return replace(self._batches().facts, ended=self._ended, skip=sorted(self._quarantined))
 
     def _batches(self) -> BatchIndex:
+        """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
         if self._known is None:
             epochs: Epochs | None = None
             if self._kind == "sampler":

@@ -1,6 +1,9 @@
 """Reads one epoch of a script's own DataLoader, starting at any batch.
 
 A read that a resume can skip to is seeded by its position, so it does not depend on the batches before it.
+
+Session reads through `IndexedPass`. The helpers before it, which find the DataLoader inside a wrapper, also serve the
+frameworks' loaders. A *quarantined* position is a batch that zrun skips, because it has made the job fail.
 """
 
 import threading
@@ -100,15 +103,18 @@ class IndexedPass:
         self._unread: Iterator[tuple[int, Any]] = iter(())
         self._next: tuple[int, Any] | None = None
         self._wrapper = type(loader).__name__ if len(layers(loader)) > 1 else ""
+        """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._requested: deque[int] = deque()
         """The positions that the wrapper has yet to receive."""
         self._sampled = False
+        """The loader has begun to take its indices from `_requests`."""
         self.current: Any = None
         """The indices of the batch that was read last, or that could not be read."""
         self._thread = threading.get_ident()
         self._drawing = threading.RLock()
 
     def read(self) -> Any:
+        """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
         self.current = self._next and self._next[1]
         with self._seeding_wrapper():
             if self._batches is None:
@@ -191,7 +197,11 @@ class IndexedPass:
             yield indices
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
-        """Draw the order at once, so that it depends neither on prefetching nor on the steps in between."""
+        """Yield the position and the indices of each batch that is not skipped.
+
+        The whole order is drawn at once, so that it depends neither on prefetching nor on the steps in between. An
+        endless sampler is drawn in chunks instead, with random numbers that are separate from the script's.
+        """
         plan = self._plan
         length = length_of(self._sampler)
         limit = _CHUNK + (length if length is not None and length <= _MAX_DRAWN_BATCHES else 0)
@@ -219,6 +229,8 @@ def start_workers(loader: Any) -> None:
 
 
 class _SamplerProxy:
+    """Behaves like `sampler`, but takes its indices from `iterate`."""
+
     def __init__(self, sampler: Any, iterate: Callable[[], Iterator[Any]]) -> None:
         self._wrapped = sampler
         self._iterate = iterate
@@ -242,7 +254,7 @@ def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterato
     proxy = _SamplerProxy(sampler, iterate)
 
     def give_persistent_workers(indices: Any) -> None:
-        """Their iterator outlives the block, and may be created in it."""
+        """Set the sampler of the persistent workers' iterator, which outlives the block and may be created in it."""
         if getattr(loader, "_iterator", None) is not None:
             patches.replace("_BaseDataLoaderIter._index_sampler", lambda _: indices, on=loader._iterator)  # noqa: SLF001
 

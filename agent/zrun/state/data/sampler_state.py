@@ -1,4 +1,8 @@
-"""The state of a user's sampler: its own state_dict(), or else the data attributes that changed during training."""
+"""The state of a user's sampler: its own state_dict(), or else the data attributes that changed during training.
+
+*Plain data* means scalars, tensors, arrays and standard containers of those. An attribute's *signature* is a summary of
+its plain data that changes whenever the data does.
+"""
 
 import sys
 import weakref
@@ -112,7 +116,11 @@ class SamplerState:
         }
 
     def state_dict(self, *, undoing: bool = False) -> dict[str, Any]:
-        """With `undoing`, return the state that undoes the changes, which requires Baseline.COPIED."""
+        """Return {"own": the sampler's own state}, or {"changed": attributes, "inner": the inner samplers' states}.
+
+        With `undoing`, the changed attributes have their initial values, so that loading the state undoes the changes.
+        That requires Baseline.COPIED.
+        """
         if self._own:
             return {"own": self._sampler.state_dict()}
 
@@ -145,7 +153,10 @@ def _leads_to_sampler(name: str, value: Any) -> bool:
 
 
 def updated(current: Any, saved: Any) -> Any:
-    """Update in place where possible: the script may change the weights through another reference."""
+    """Return `current`, overwritten in place with `saved`, or `saved` itself if that is not possible.
+
+    The script may hold another reference to the value, for example to change a sampler's weights.
+    """
     if type(current) is not type(saved):
         return saved
     if is_dense(saved) or is_array(saved):

@@ -2,6 +2,9 @@
 
 Every rank reads the whole stream and keeps its share, so all ranks see the end at the same step. This code also runs in
 DataLoader workers.
+
+A batch's *ordinal* is its number, from 1 across all epochs. With a first epoch of 10 batches of 32 samples, a resume
+after ordinal 13 calls `stream(1, 96)`. A *quarantined* batch is skipped, because it has made the job fail.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,6 +50,7 @@ class StreamConfig:
     max_epochs: int | None
     quarantined: frozenset[str]
     name: Callable[[int, int, range], BatchId]
+    """Makes a batch's id from its epoch, its ordinal and its samples' positions."""
     collate: Callable[[list[Any]], Any]
 
 
@@ -135,6 +139,7 @@ class _Lookahead:
         self._error: Exception | None = None
         with _hide_worker_info():
             self._samples = iter(dataset.stream(epoch, self._position))
+        # A warm start has opened the stream one sample early. `over` reads that sample, which is then dropped.
         if self._position < position and not self.over() and self._error is None:
             self._buffer.clear()
 

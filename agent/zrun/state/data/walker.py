@@ -1,6 +1,11 @@
 """The one walk over a script's objects. It yields the path, value and fingerprint of what they hold.
 
 The walk only looks. Its callers decide what to follow, and then save or report what it has found.
+
+A *fingerprint* is a cheap summary of a value. Comparing two of them shows whether training has changed the value. A
+*budget* is the number of values that may be examined: in a list of 8 items with a budget of 800, each item gets 100.
+
+Errors of the examined objects are swallowed, except those that `is_for_script` says the script itself must receive.
 """
 
 import random

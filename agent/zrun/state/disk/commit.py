@@ -2,6 +2,9 @@
 
 A checkpoint is written under a temporary name and renamed, so a directory with a final name always has its manifest.
 Directories move to the trash before deletion. For storage without renames, see zrun.state.disk.object_commit.
+
+A save calls `begin`, has the ranks write their files, and calls `publish` and `prune`. CONTROL is zrun's own folder in
+the checkpoint directory. `reached` marks a point at which a test of the recovery may kill the rank.
 """
 
 import ctypes
@@ -71,7 +74,12 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     """Write the manifest durably, and rename the directory unless it has its final name. Raises OSError.
 
     An existing checkpoint of the same step is replaced so that one of the two always survives a crash.
+
+       the final name is free          rename the new folder
+        it is taken                     swap the two folders atomically, and discard the old one
+        the file system cannot swap     move the old one to `replaced`, rename the new one, and discard the old one
     """
+    # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint was written in place.
     if isinstance(unfinished, ObjectPath) or parse_prefix(unfinished.name):
         return object_commit.publish(unfinished, manifest, warn)
 

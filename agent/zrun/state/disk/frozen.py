@@ -1,5 +1,8 @@
 """Decides which frozen shards a checkpoint or a snapshot omits, so that under LoRA they cost only the trained state.
 
+A *content id* is a shard's checksum, and its *head* is its first few elements. *The files* are the safetensors files
+that `from_pretrained` has loaded, and *the store* is a folder beside the checkpoints.
+
 A shard is omitted only if its checksum is still the one from the start of the training, and a resume can get it back:
 
     in the files    It equals a tensor in the base model's files. At first only its head is compared, and a background
@@ -75,6 +78,10 @@ class FrozenTensors:
 
     `store` is None if nothing may be stored. `writers` are the ranks that can reach it, if not all can. Errors never
     reach the script: the shards are then saved with each checkpoint.
+
+    An owned shard whose head is in the files begins in `_uncompared`. The comparing thread moves it to `_read_back` if
+    all of it is equal, and otherwise to `_unfiled`, where the shards without a match begin. `step_done` writes those to
+    the store. A shard in `_changed` was modified before it could be stored, so every checkpoint has to hold it.
     """
 
     def __init__(
@@ -96,12 +103,13 @@ class FrozenTensors:
         """The size of what all ranks together expect to omit."""
         self._names: list[str] = []
         self._stamps: dict[str, list[int]] = {}
-        """The stamps of the files, before the comparison."""
+        """The size and modification time of each file, before the comparison."""
 
         self._began: dict[str, FrozenShard] = {}
-        """By Shard.key, as are the next four."""
+        """This rank's frozen shards at the start of the training. Here and below, a shard's key is `Shard.key`."""
         self._owned: dict[str, FrozenShard] = {}
         self._replicated: set[str] = set()
+        """The shards that other ranks hold too."""
         self._uncompared: set[str] = set()
         self._unfiled: set[str] = set()
         """The owned shards that the files lack. The comparing thread adds to it."""
@@ -115,9 +123,11 @@ class FrozenTensors:
         self._comparing = BackgroundTask("zrun-base-model")
         self._closed = threading.Event()
         self._may_be_rebuilt: set[str] = set()
+        """For a model without files: the shards that come from the script's set-up, and that it may build again."""
         self._stop_by: float | None = None
         """Set once a checkpoint has omitted shards that are on their way: until when the exit waits for them."""
         self._set_up = self._identify()[1]
+        """The frozen shards as the script has built them, before any restore."""
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
         """Find the owners, and start comparing with the files. Collective.

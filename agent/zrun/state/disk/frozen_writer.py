@@ -1,4 +1,8 @@
-"""Writes one rank's frozen shards to the store, a batch at a time, while training continues."""
+"""Writes one rank's frozen shards to the store, a batch at a time, while training continues.
+
+The *store* is a folder beside the checkpoints. It holds frozen weights once, so that each checkpoint can omit them. A
+shard is stored under its *content id*, which is its checksum. A *batch* here is a set of shards that make one file.
+"""
 
 import os
 import secrets

@@ -5,6 +5,8 @@ saved again, the old checkpoint is deleted only after the new one is complete.
 
 The attempt in the prefix keeps late writers apart. A step that one attempt saves twice gets a suffix (`.2`), because
 overwriting committed shards is not atomic.
+
+`reached` marks a point at which a test of the recovery may kill the rank.
 """
 
 from collections.abc import Callable
@@ -29,6 +31,7 @@ def begin(directory: StoragePath, step: int, attempt: int, warn: Callable[[str],
     taken = []
     for name in store.folders(directory):
         if parse_prefix(name) == (step, attempt):
+            # A prefix stays if it is committed, or holds files that zrun has not written.
             if has_manifest(directory / name) or find_added(directory / name):
                 taken.append(name)
             else:

@@ -3,6 +3,16 @@
 Each rank loads in place and verifies digests as it reads. If any rank finds damage, all load the next older checkpoint
 over it. Any other error is retried, and then ends the attempt.
 Training never starts from partly loaded state: either a checkpoint loads everywhere or every rank raises.
+
+The ranks exchange each failure as a reason and an error number, which decides what follows:
+
+    0                     the checkpoint itself is at fault       skip it
+    ENOENT                a file is missing                       retry; skip it only if every rank misses a file
+    read_errors.STORE     the object store has used its retries   raise UnreadableError
+    read_errors.RAISED    a device or the script has raised       retry once, then raise LoadError
+    any other             the storage has failed                  retry once, then raise UnreadableError
+
+`check_frozen`, `finish_restore` and `read_progress` also serve the restore from a snapshot.
 """
 
 import errno
@@ -59,6 +69,7 @@ _OWN_NAMES: Final = {
     "extra:trainer-attributes": "attributes of the trainer, its model or its callbacks",
     "extra:fit-tensors": "attributes of the module or its callbacks",
 }
+"""How a warning words the keys of zrun's own parts of the state."""
 _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/", "extra:trainer-data", "extra:fit-data", "extra:fit-hooks")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
 _Outcome = tuple[str | None, set[int]]
@@ -70,6 +81,7 @@ class CheckpointFolder(NamedTuple):
 
     path: str
     state: str
+    """Only "complete" can be loaded. "overtaken" means that a later attempt has resumed from an earlier step."""
     reason: str
     job: str | None
     trouble: int = 0
@@ -117,6 +129,7 @@ class Restorer:
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
 
+        # Starting from step 0 is right only if the newest attempt did so too, and thereby overtook all checkpoints.
         if skipped and not (started_fresh and all(candidate.state == "overtaken" for candidate in candidates)):
             listed = "; ".join(f"{parse_location(skip['path']).name}: {skip['reason']}" for skip in skipped)
             raise CheckpointError(
@@ -329,6 +342,9 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     return f"checkpoints up to step {committed} were saved in {directory}, {question}"
 
 
+# Shared with the restore from a snapshot
+
+
 class Incomplete(NamedTuple):
     """A checkpoint or snapshot that omits frozen tensors. `name` and `sources` are for messages."""
 
@@ -341,6 +357,8 @@ def check_frozen(
     consensus: Consensus, allowed: Collection[str], warn: Callable[[str], None], saved: Incomplete, lacking: list[str]
 ) -> None:
     """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
+
+    A save may hold only the checksums of frozen weights. `lacking` names those that this rank could find nowhere.
 
     An older state would be no better, and training on from it would make this one invalid.
     """
@@ -406,6 +424,9 @@ def _name_for_user(key: str) -> str:
         if key == part or key.startswith(f"{part}/"):
             return name
     return key.removeprefix("extra:")
+
+
+# Listing the checkpoints, on rank 0
 
 
 def _find_candidates(

@@ -2,6 +2,10 @@
 
 All ranks learn the outcome before any of them finishes. If one rank fails, the save fails on all and no committed
 checkpoint changes.
+
+Each rank writes one safetensors file. Rank 0 adds the *manifest*, with the state's JSON values and the *catalog*, which
+says which rank's file holds which part of each tensor. A frozen shard may be *omitted*: only its checksum, the *content
+id*, is stored. `reached` marks a point at which a test of the recovery may kill the rank.
 """
 
 import platform
@@ -137,6 +141,11 @@ class DiskSaver:
     def commit(self, staged: StagedState, stamp: JobIdentity, claim: FencingToken) -> tuple[StoragePath, int]:
         """Write and commit a staged copy, and return (path, bytes). All ranks must call this in the background.
 
+        1. The ranks check that all have their copy, and send rank 0 their values and the lists of their shards.
+        2. Rank 0 checks that no later attempt has claimed the directory, and creates the unfinished folder.
+        3. Each rank writes its file.
+        4. Rank 0 checks the claim again, and publishes the folder with its manifest.
+
         Raises CheckpointError on every rank if any failed, or RuntimeError if a peer died.
         """
         self.doing = "is waiting for the other ranks"
@@ -217,6 +226,7 @@ class DiskSaver:
 
         outcome = _outcome(act, unfinished)
         reached("part")
+        # An outcome is [result, error code, message, hint], and its code is empty after a success.
         failures = self.back.gather(outcome if outcome[1] else None)
         _raise_if({rank: failure for rank, failure in enumerate(failures) if failure})
         if self.collect is not None:

@@ -2,6 +2,8 @@
 
 The seed does not depend on earlier batches, on the model's random numbers or on the worker. For a stream, the batch
 number replaces the indices.
+
+The same hooks have a second use, which needs no seed: `skipping` lets a resume pass over batches without loading them.
 """
 
 import functools
@@ -24,7 +26,11 @@ from zrun.watch.steps.reads import PassRecord, ReadListener
 
 
 class BatchSeeder:
-    """Seeds and skips the batches of every loader in the process. It seeds none until it has a seed."""
+    """Seeds and skips the batches of every loader in the process. It seeds none until it has a seed.
+
+    A *pass* is one iteration over a loader. The hooks call `begin_pass` at its start, and then `prepare` before and
+    `request` after each time that torch's iterator takes indices from its sampler.
+    """
 
     def __init__(self) -> None:
         self.seed: int | None = None

@@ -1,5 +1,7 @@
 """The data cursor, which returns a stream to a batch after a restart. Trainer, Lightning and Session all use it.
 
+A *stream* is an IterableDataset, which cannot skip by index. A *pass* is one iteration over a loader.
+
     while training   A `Track` counts a loader's batches, and keeps the digests of the last ones. Now and then, its
                      source takes a `Mark`: the stream's own state_dict() before one batch.
     in a save        The cursor stores a mark from before the last trained batch, and the digests since.
@@ -7,6 +9,9 @@
                      whether they keep the seek, or read the epoch again.
 
 The cursor works on the loader inside the framework's wrappers, so it does not matter how far those read ahead.
+
+For example, a save after batch 1000 stores a mark from batch 900. The *seek* loads that mark and reads up to 997, which
+is `unread`. The caller reads and drops the last three batches, and training continues with batch 1001.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -42,24 +47,30 @@ class Cursor:
 
     `begin_pass` and `seek` hook the loaders' `__iter__` until the framework has called it. So a callback that looks at
     a batch later on gets a pass of its own. With `gather`, `seek` is collective.
+
+    Each loader has a LoaderCursor, which does the work on the `base`, the loader inside the wrappers. This class
+    installs the hooks and combines the outcomes. Its Guard turns an error in the bookkeeping into a warning.
     """
 
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
         self.loaders = list(loaders)
         self.outcome = SeekOutcome(Quality.FAILED)
-        """That of the last seek, on all ranks together."""
+        """The worst outcome of the last seek on any rank. DOUBTFUL means that the digests did not confirm it."""
         self._rank = current_rank()
         self._gather = gather
         self._guard = Guard("the data cursor", self._rank.warn)
         self._cursors: list[LoaderCursor] = []
         self._awaited: list[LoaderCursor] = []
+        """The cursors whose loader the framework has yet to iterate in this epoch."""
         self._saved: list[dict[str, Any]] = []
+        """Each cursor's loaded state, until the seek uses it."""
         self._has_other_order = False
         """The stream has been seen not to repeat, so the next resume will not read it again either."""
 
         pairs = [(loader, _base_or_self(loader)) for loader in loaders]
         is_wanted = all(is_stream(base) or (base is loader and has_state_dict(base)) for loader, base in pairs)
         self._patches = acquire(FEATURE) if pairs and is_wanted else None
+        """The hooks. None if the cursor is not needed for these loaders, or is switched off."""
         if self._patches is not None:
             with self._guard:
                 self._cursors = [LoaderCursor(loader, base, self._patches) for loader, base in pairs]
@@ -82,9 +93,11 @@ class Cursor:
                 self._patches.around("DataLoader.__iter__", self._iterate, on=type(cursor.base))
 
     def _iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        """Wrap a loader's `__iter__`: follow the pass if it is an awaited one, and leave any other alone."""
         cursor = next((cursor for cursor in self._awaited if cursor.base is loader), None)
         if cursor is None:
             return original(loader)
+        # A position inside the epoch has been loaded, and its seek is still to come.
         if any(saved.get("position") for saved in self._saved):
             return self._iterate_after_seek(loader)
 
@@ -173,6 +186,7 @@ class Cursor:
     def _return_to_start(
         self, pairs: list[tuple[LoaderCursor, dict[str, Any]]], reset: Callable[[], None], reading: Reading
     ) -> None:
+        """Undo the seeks that have begun a pass, and put every stream at the start of its epoch."""
         if any(cursor.track is not None for cursor, _ in pairs):
             for cursor, _ in pairs:
                 cursor.undo()
@@ -197,6 +211,9 @@ class Cursor:
 
     def ends_reread(self, first_batches: FirstBatches, position: int, target: int) -> bool:
         """Return whether to give up reading the epoch again. Call after each read on the way to `target`.
+
+        It is decided once, after COMPARED_BATCHES reads. If those show that the stream has another order than in the
+        earlier attempt, reading on would not lead to the saved position.
 
         With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
         """

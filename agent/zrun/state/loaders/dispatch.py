@@ -1,5 +1,7 @@
 """What the cursor knows of Accelerate's wrappers around a DataLoader.
 
+The *cursor* (cursor.py) returns a stream to its saved batch after a restart, which is called a *seek*.
+
 Under a DataLoaderShard, each rank reads its own batches. Under a DataLoaderDispatcher, rank 0 reads for all ranks, so
 one batch of the training may be a *round* of several reads. The cursor counts the reads of the inner loader, and has to
 convert.
@@ -65,6 +67,8 @@ class Padding:
     """The first samples of a pass, one for each rank, with which a dispatcher fills up the pass's last batch.
 
     After a seek it would take other samples. So it gets the saved ones as its first round, which nobody trains on.
+
+    While training, `add` collects the rows into `packed`, which is saved. After a seek, `as_round` returns them.
     """
 
     def __init__(self, ranks: int = 0, packed: list[str] | None = None) -> None:

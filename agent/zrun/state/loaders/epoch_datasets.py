@@ -19,6 +19,16 @@ class EpochDatasets:
     """Records the attributes at the start of the epoch, before each of the last `reads`, and at the save.
 
     Inside an epoch, a stream returns only to the start, because its iterator has a state that matches its attributes.
+
+    The saved state has these keys. Each moment lists every dataset's changes since its creation, packed as text:
+
+        layout    the number of ranks and the datasets' classes, which must be the same in a resume
+        start     the start of the epoch, or None between two epochs
+        recent    the moments before the last reads, oldest first
+        now       the save
+
+    A resume calls `restore` for "start", and `catch_up` before each of the last reads and once after them. The Guard
+    turns an error into a warning, and its wrapped calls then return None.
     """
 
     def __init__(self, loaders: Sequence[Any], reads: int) -> None:
@@ -96,6 +106,7 @@ class EpochDatasets:
     def undo_changes(self, saved: Mapping[str, Any] | None) -> None:
         """Return the datasets to how the script has created them, if `restore` can then return them to the start."""
         if saved is not None:
+            # A made-up moment at which nothing has changed yet.
             self.restore({**saved, "created": [packed and pack({}) for packed in saved["start"]]}, "created")
 
     def catch_up(self, saved: Mapping[str, Any] | None, reads_left: int) -> None:

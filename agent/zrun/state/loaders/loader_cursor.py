@@ -1,7 +1,13 @@
-"""The part of the cursor that follows one loader on one rank.
+"""Follows one loader over a stream on one rank, and returns it to its saved batch after a restart.
 
-It counts the batches that the framework reads, and has the loader's Source take marks. In a resume, it loads a mark,
-reads up to the saved position, and judges the batches by their digests. cursor.py explains these terms.
+    pass        one iteration over the loader
+    Mark        the stream's own state_dict() before one batch. The *origin* is the mark before the first.
+    Track       the record of a pass: its position, its marks, and the digests of its first and last batches
+    Source      takes and loads the marks, in this process or in the loader's workers
+    obstacle    the reason why there can be no marks, or ""
+
+Marks are taken only now and then. So a *seek* loads a mark from before the saved position, reads the batches in
+between, and checks them by their digests. cursor.py calls this for each loader, and has the ranks agree on the result.
 """
 
 import time
@@ -38,6 +44,11 @@ class LoaderCursor:
 
     `follow` gives each pass a new Track. `seek` and `rewind` start a pass by themselves, and the next `follow` hands
     that one to the framework. An error in the bookkeeping costs the pass its marks, and never a batch.
+
+       training    follow, `read` for each batch, state_dict at a save, end_pass
+        a resume    restore_counters, seek, then undo and rewind if the ranks do not keep the seek, follow
+
+    Positions count the batches of `base`. The arguments `unread` and `batches` count those of the framework.
     """
 
     def __init__(self, loader: Any, base: Any, patches: Patches) -> None:
@@ -50,9 +61,14 @@ class LoaderCursor:
         self._workers: int = base.num_workers if isinstance(base, DataLoader) else 0
         follower = get_follower() if self._workers else None
         self._followed = None if follower is None else follower.follow(base)
+        """What the loader's workers have reported, such as how long each was busy."""
 
         reads = dispatch.reads_per_batch(loader, base)
         self._reads = 1 if reads is None else reads
+        """Batches of `base` for each batch of the framework.
+
+        Usually 1. Under Accelerate's dispatcher, rank 0 may read one for every rank, and the other ranks read 0.
+        """
         self._is_dispatched = dispatch.is_dispatcher(loader)
         self._source = sources.choose_source(base)
         if reads is None and not self._source.obstacle:
@@ -61,7 +77,9 @@ class LoaderCursor:
         self._initial_counters = self._counters()
         self._counters_at_start: dict[str, int] = {}
         self._padding = dispatch.Padding()
+        """The first samples of the pass, with which a dispatcher fills up the last batch."""
         self._opened: _Batches | None = None
+        """A pass that was started from a mark, until `follow` hands it to the framework."""
         self._last_read_at = 0.0
         self._waited_s = 0.0
         self._earlier_s = 0.0
@@ -96,6 +114,7 @@ class LoaderCursor:
         return self.track
 
     def read(self, track: Track, batches: Iterator[Any]) -> Any:
+        """Return the next of the `batches`, and record it unless a newer pass has replaced this `track`."""
         if track is not self.track or self._guard.disabled:
             return next(batches)
         with self._guard:
@@ -162,7 +181,11 @@ class LoaderCursor:
         return [type(self.base).__name__, self.name, ranks, self._workers, batch_size]
 
     def state_dict(self, unread: int, batches: int) -> dict[str, Any]:
-        """See `Cursor.state_dict`."""
+        """Return the state after `batches` were trained on, of which a resume passes over the first `unread`.
+
+        The Track gives `position`, `mark`, `origin`, `digests` (of the last batches before the position),
+        `first_digests`, `obstacle`, and `read_s` (how long it would take to read the pass again).
+        """
         track = self.track
         if track is None or self._guard.disabled:
             return {"layout": self._layout(), "counters": self._changed_counters()}
@@ -278,7 +301,13 @@ class LoaderCursor:
         return self._judge(mark, digests, saved)
 
     def _judge(self, mark: Mark, digests: list[int | None], saved: Mapping[str, Any]) -> SeekOutcome:
-        """Compare the `digests` of the batches after the mark with the saved ones."""
+        """Compare the `digests` of the batches after the mark with the saved ones.
+
+        FAILED      the stream has ignored the mark, and yields one of its first batches
+         DOUBTFUL    a digest differs, or the digests prove nothing
+         TRUSTED     the digests prove nothing, but the loader has a state_dict() of its own
+         EXACT       the digests agree
+        """
         expected = dict(enumerate(saved["digests"], saved["position"] - len(saved["digests"])))
         expected[mark.position] = mark.digest
         matches = [
@@ -303,7 +332,7 @@ class LoaderCursor:
         return SeekOutcome(Quality.DOUBTFUL, f"zrun cannot compare the batches of {self.name}, to check a seek")
 
     def _read_from(self, mark: Mark, target: int, reading: Reading) -> list[int | None]:
-        """Return the digests of the batches, as far as they must be as before."""
+        """Read from the mark up to `target`, and return the digests of the batches that can be expected to repeat."""
         batches = self._open(mark)
         progress = RereadProgress(target - mark.position)
         digests = []

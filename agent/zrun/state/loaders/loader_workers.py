@@ -5,6 +5,17 @@ between two passes, such as an evaluation's. Neither knows a framework.
 
 Persistent workers matter even if they draw no random numbers: only a loader's first pass takes their seed from the
 rank's generator, so workers that were running must be running again before the rank's generators are restored.
+
+A *pass* is one iteration over a loader. A *mark* (PoolMark) has the states of all workers' generators at one point. The
+marks come from the process's *follower* (worker_pools.py), which collects what workers report with each batch. It has a
+`Followed` record for each loader, and a *pool* for each set of worker processes. A loader's saved state has:
+
+    dataset, ranks, workers    the dataset's class, the world size and num_workers
+    drawn                      the names of the generators that the workers have used; None if none has reported
+    seeded                     zrun seeds each batch, so the workers' generators do not matter
+    running                    a resume must have persistent workers running before the epoch begins
+    origin                     the mark with which those workers begin the epoch
+    position, inside           a batch inside the epoch, and the mark before it
 """
 
 # ruff: noqa: SLF001 - torch's loader has no public name for its persistent iterator
@@ -66,6 +77,7 @@ class TrainingWorkers:
     def state_dict(self, position: int) -> dict[str, Any]:
         """`position` is the batch to which a resume will skip. It must be one of the last that were read."""
         followed = self._followed
+        # The epoch's first pass is the training's. A callback may have begun later ones.
         first = followed.first if followed is not None and self._in_epoch else None
         if followed is None or first is None:
             return _between_passes(self.loader)
@@ -82,12 +94,14 @@ class TrainingWorkers:
 
     @property
     def changed_counters(self) -> set[str]:
+        """The attributes of the dataset that change inside the workers."""
         return set() if self._followed is None else self._followed.changed_counters
 
     def restore(self, saved: Mapping[str, Any], *, quietly: bool = False, seeks: bool = False) -> None:
         """Return the workers to the start of the saved epoch. Call before the rank's generators are restored.
 
-        If the cursor `seeks` in all of them, persistent workers lose nothing.
+        `quietly` omits the warning about other random numbers. `seeks` says that each worker's stream will get its own
+        saved state back, so that there is no loss to warn of.
         """
         if _restore(self.loader, saved, quietly=quietly, seeks=seeks) and saved.get("inside") is not None:
             self._inside = saved["position"], _unpack(saved["inside"])
@@ -129,7 +143,10 @@ class OtherLoaders:
         self._created = next(clock)
 
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:
-        """`training` has the DataLoaders that are saved elsewhere."""
+        """Return the states of the running workers, without those of the `training` loaders, which are saved elsewhere.
+
+        "unknown" names the datasets of other persistent loaders that this training has used, but `find` does not know.
+        """
         loaders = {name: base_of(loader) for name, loader in self.find(()).items()}
         running = {name: loader for name, loader in loaders.items() if loader is not None and _is_running(loader)}
 

@@ -1,4 +1,8 @@
-"""What a seek can come to, and the decision that all ranks take from their outcomes."""
+"""What a seek can come to, and the decision that all ranks take from their outcomes.
+
+In a *seek*, a resumed stream loads a *mark*, its own state_dict() from an earlier batch, and reads on to the saved
+position. The alternative is to read the whole epoch again up to there.
+"""
 
 from collections.abc import Sequence
 from enum import IntEnum

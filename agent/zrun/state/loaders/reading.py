@@ -9,6 +9,12 @@ reported.
 Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
 the other attributes of the samplers. A map-style loader skips by index. In a stream, the data cursor seeks if it can.
 Otherwise the stream is read again, unless its first batches show that it has another order now.
+
+For example, after a save at batch 100, a resume skips 97 batches and reads the 98th. It reads the 99th and the 100th
+with their recorded generators, and compares the digest of the 100th.
+
+The *global* generators are those of Python, torch and NumPy. A loader's *own* ones are attributes of the loader, or of
+its samplers, dataset or collate_fn.
 """
 
 import random
@@ -43,7 +49,9 @@ _RECORDED_READS: Final = 2
 _REREAD_WITH_WORKERS: Final = 256
 """If the workers' states are unknown, as in a save of an earlier release, up to this many batches are loaded again."""
 _LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "collate_fn", "data_collator", "dataset")
+"""The attributes through which the search for a loader's own generators goes."""
 _LEAVES: Final = 16
+"""How many of a batch's tensors and other values go into its digest."""
 
 _Places = dict[str, tuple[Any, str]]
 """The owner and attribute of each of a loader's own generators, by path."""
@@ -69,11 +77,17 @@ class _GeneratorRecord:
 
 
 class EpochReader:
-    """Follows one training's reads from `loader`, and is saved as an extra. `guard` covers the bookkeeping.
+    """Follows one training's reads from `loader`. Its state is saved with the model's.
+
+    The framework's adapter calls:
+
+        in an epoch    begin_epoch, `read` for each batch, state_dict at a save, end_epoch
+        in a resume    load_state_dict, prepare, begin_epoch, seek, replay, and then `read` as usual
 
     Several loaders that are read together are given as an object with the list `loaders`. `others` are the training's
-    other loaders, of which only the generators and persistent workers are saved. Without a `cursor`, the datasets
-    are the caller's to save, and a stream is read again.
+    other loaders, of which only the generators and persistent workers are saved. The `cursor` moves a stream forward by
+    the stream's own state_dict(). Without one, the datasets are the caller's to save, and a stream is read again.
+    `guard` turns an error in the bookkeeping into a warning.
     """
 
     _order_class = EpochOrder
@@ -100,10 +114,13 @@ class EpochReader:
         self._planned = False
         """The workers' states at the position to which `replay` will skip are known."""
         self._start: _GeneratorRecord | None = None
+        """The generators at the start of the epoch. None between two epochs."""
         self._recent: deque[_GeneratorRecord] = deque(maxlen=_RECORDED_READS)
+        """The generators before each of the last reads."""
         self._last: list[tuple[Any, int]] | None = None
         """The values in the last batch, with the versions of tensors."""
         self._restored: dict[str, Any] | None = None
+        """The loaded state, until the resume has used or dropped it."""
         self._seeded = False
         self._reads = 0
 
@@ -139,7 +156,11 @@ class EpochReader:
             self._restored |= {"batches": batches, "recent": [], "digest": None, "first_batches": None}
 
     def share_order(self) -> None:
-        """Restore the samplers and streams although other ranks have saved them: all ranks deal out one order."""
+        """Restore the samplers and streams although other ranks have saved them: all ranks deal out one order.
+
+        Such state is normally ignored at another world size. The saving world size is the first item of each "layout",
+        and part of each nested generator's path, so it is replaced there by the present one.
+        """
         saved = self._restored
         if saved is None:
             return
@@ -285,6 +306,7 @@ class EpochReader:
         if saved is None:
             return
         target = saved["batches"]
+        # Skipping would not advance the workers' generators. If their states are unknown, a short way is read again.
         rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
         self._first_batches.load_state_dict(saved.get("first_batches"))
         skips = by_index and not (rereads or self.cursor.is_used)
@@ -407,6 +429,9 @@ def _base_loaders(loader: Any) -> list[Any]:
 def _unread(batches: int) -> int:
     """Return how many of the `batches` that were read a resume does not read again."""
     return max(0, batches - _RECORDED_READS - 1)
+
+
+# A loader's own generators
 
 
 def _find_generators(loader: Any) -> _Places:

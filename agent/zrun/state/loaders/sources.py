@@ -1,4 +1,14 @@
-"""The three places in which a stream's state can be: nowhere, in the rank's own process, or in loader workers."""
+"""Takes and loads the state of a stream (an IterableDataset), so that a resume need not read it from its start.
+
+There is one class for each place in which that state can be: `Source` for nowhere, `InProcess` for the rank's own
+process, and `InWorkers` for loader workers. loader_cursor.py calls them.
+
+    Mark        the stream's state before one batch. It has a *part* for each process that reads, with that copy's
+                state_dict() and random generators. The *origin* is the mark before the first batch.
+    Track       the record of one pass over the loader. It counts batches, says when a mark is due, and keeps the marks.
+    seek        starting a pass at a mark, with `open`. If it does not lead to the right batches, it is undone.
+    obstacle    the reason why no marks can be taken, or ""
+"""
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
 
@@ -104,10 +114,11 @@ class InProcess(Source):
         self._limit_mib = stream_state.LOADER_MIB if self.has_own_state else stream_state.DATASET_MIB
         self._state = StreamState(owner, self._limit_mib)
         self._taken: TakenState | None = None
+        """The state from `before_read`, which `after_read` turns into a mark. Its `part` is None after a failure."""
         self._takes = 0
         self._generators: dict[str, Any] = {}
         self._loaded_part: dict[str, Any] | None = None
-        """Until the first read, which needs its generators."""
+        """The part that `open` has loaded. Its generators are restored just before the first read."""
         self._before_seek: _Backup | None = None
         self._has_stopped_workers = False
 
@@ -193,6 +204,7 @@ class InProcess(Source):
 
 
 def _first_read_isolated(batches: Iterator[Any]) -> Iterator[Any]:
+    """Yield the batches, and undo what the first read draws from the global generators."""
     with preserve_states():
         first = list(islice(batches, 1))
     yield from first
@@ -230,6 +242,9 @@ class InWorkers(Source):
 
     The request for a mark goes through the workers' queues of indices, so each takes its state before its batch of the
     same round, and sends it along with that batch. A worker that has no turn in that round has ended.
+
+    With two workers, the parts may thus arrive with batches 10 and 11. Batch 12 comes without a part, which completes
+    the mark for position 10. `follower` gives access to the *pool*, the worker processes of torch's iterator.
     """
 
     def __init__(self, loader: Any, follower: PoolFollower) -> None:
@@ -253,6 +268,7 @@ class InWorkers(Source):
         if not self._is_requested or (pool := self._follower.pool_of(batches)) is None:
             return
         pool.collect()
+        # `_rcvd_idx` is the number of the next batch that torch will return.
         taken = pool.stream_states.pop(batches._rcvd_idx - 1, None)
         if taken is None:
             self._complete(track)

@@ -9,6 +9,20 @@ Workers report their generators with each batch (worker_reports.py). torch gives
 n % num_workers, and each worker answers in order. So the state of the workers before any recent batch is known, however
 far they have read ahead. To continue there, a new pass skips the earlier indices, starts with the right worker, and
 first sends each worker its state.
+
+For example, to continue at batch 10 with 4 workers, workers 0 to 3 get their states from after batches 8, 9, 6 and 7,
+and worker 2 goes first. Such a set of states is a *mark*. A *request* is the indices of one batch.
+
+A stream cannot skip by index. The data *cursor* (cursor.py) uses the same reports to fetch the state_dict() of each
+worker's copy of the stream, and has new workers load those *parts*.
+
+These private attributes of torch's iterator are used:
+
+    _index_queues              each worker's queue of requests
+    _worker_queue_idx_cycle    yields the worker that gets the next request
+    _workers_status            whether each worker still has data
+    _send_idx                  the number of the next request in this pass
+    _task_info                 the outstanding requests, in a new dict for each pass
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -55,7 +69,7 @@ class PoolMark:
     states: list[States | None]
     """For each worker. None if it had not answered yet."""
     probe: list[Any]
-    """See Restore."""
+    """At most one request, which a restored worker loads and drops if a generator exists only after a first load."""
     pending: list[list[Any]]
     """For each worker, the requests between its states and that point."""
 
@@ -94,9 +108,10 @@ class PoolPass:
     def __init__(self, pool: "Pool", origin: PoolMark | None, depth: int) -> None:
         self.pool = pool
         self.origin = origin
-        """None if the workers were started for this pass."""
+        """The mark with which persistent workers began this pass. None if the workers were started for it."""
         self.began = next(clock)
         self.skipped = 0
+        """How many batches a resume has left out. A batch's position is this plus torch's number of its request."""
         self.busy_s = [0.0] * pool.size
         self._history: list[deque[tuple[int, States]]] = [deque(maxlen=depth) for _ in range(pool.size)]
         if origin is not None:
@@ -129,6 +144,8 @@ class Pool:
     """The workers of one iterator. It does not keep the iterator alive, because that would keep the workers too.
 
     Reports arrive in `_inbox`, possibly in the thread that pins memory. Everything else happens in the reading thread.
+
+    For each request, the hooks call `before_request`, then `skipped` if a resume leaves batches out, and `requested`.
     """
 
     def __init__(self, followed: Followed, loader: Any) -> None:
@@ -141,6 +158,7 @@ class Pool:
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
         self.seeking: SeekingInit | None = None
+        """The worker_init_fn that loads the saved parts of a stream, until the first pass begins."""
 
         self._per_worker: int = loader.prefetch_factor + 1
         """How many answers a worker can owe."""
@@ -185,6 +203,7 @@ class Pool:
             self.followed.reported = True
             self.followed.drawn.update(report.changed)
 
+            # Only an answer with a batch has a number. The other kind acknowledges the start of a new pass.
             if isinstance(report.number, int):
                 self._unanswered.pop(report.number, None)
                 self._collect_for_cursor(self.current, report)
@@ -250,6 +269,7 @@ class Pool:
         self._follow_plan(batches, self.current)
 
     def _follow_plan(self, batches: Any, current: PoolPass) -> None:
+        """Send the workers their saved states, if the pass starts at the position to which those belong."""
         plan = self.followed.plan
         if plan is not None and plan[0] == current.skipped:
             self.followed.plan = None

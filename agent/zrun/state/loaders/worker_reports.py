@@ -40,6 +40,7 @@ class Report(NamedTuple):
     initial: States | None
     """The states before this batch, in the first report and in the first after a Restore."""
     changed: States
+    """The new states of the generators that have changed since the previous report."""
     problem: str
     """Why the worker cannot report or restore all its generators."""
     busy_s: float
@@ -47,6 +48,7 @@ class Report(NamedTuple):
     stream_state: TakenState | None
     """The state before this batch, if the rank has asked for it."""
     changed_counters: list[str]
+    """The attributes of the dataset that have changed in this worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,7 @@ class Restore:
     drawn: frozenset[str]
     """The names of the generators that are known to matter."""
     probe: list[Any]
-    """At most one request, which is loaded and dropped first if one of those is missing. Many are created late."""
+    """At most one request. If a `drawn` generator does not exist yet, this is loaded and dropped to create it."""
     pending: list[Any]
     """The requests that are loaded and dropped afterwards, because the saved worker had yet to answer them."""
 
@@ -66,11 +68,13 @@ class Setup(NamedTuple):
     """What a worker needs beside the arguments of torch's loop. The queues are among those."""
 
     address: int
+    """The key of the rank's inbox for this loader's workers."""
     requests: Any
     answers: Any
     collate_fn: Any
     init_fn: Any
     seeking: SeekingInit | None
+    """After a resume in a stream, the worker_init_fn that loads the stream's saved state."""
 
 
 inboxes: weakref.WeakValueDictionary[int, deque[Report]] = weakref.WeakValueDictionary()
@@ -139,6 +143,7 @@ class _ReportingWorker:
         self._failed = False
 
         self._data: WorkerData | None = None
+        """Follows this worker's copy of the dataset: a stream's state_dict(), and attributes that change."""
         self._wants_state = False
         self._stream_state: TakenState | None = None
         self._changed_counters: list[str] = []
@@ -147,6 +152,13 @@ class _ReportingWorker:
         """The generators that had been drawn from before a Restore."""
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the next request for torch's loop. The queue from the rank may hold:
+
+        (number, indices)    torch's request for a batch
+        TakeState            zrun asks for the stream's state_dict() before the next batch
+        Restore              zrun sets the generators
+        anything else        torch starts a new pass, or ends the worker
+        """
         self._info = self._info or get_worker_info()
         while True:
             while self._steps:
@@ -238,6 +250,8 @@ class _ReportingWorker:
         return changed
 
     def _plan(self, restore: Restore) -> None:
+        """Queue the steps of a Restore: load the probe if needed, set the generators, and load the pending requests."""
+
         def missing() -> list[str]:
             self._search()
             return sorted((restore.drawn & restore.states.keys()) - self._generators.keys())

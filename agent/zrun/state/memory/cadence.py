@@ -1,4 +1,12 @@
-"""Decides at which steps snapshots are taken. Pure: ranks that feed it the same measurements get the same schedule."""
+"""Decides at which steps snapshots are taken. Pure: ranks that feed it the same measurements get the same schedule.
+
+A snapshot is copied into a *slot* of host memory, which a thread first allocates and then pins. It is *sealed* once its
+digests are written. On several nodes, the agents then *mirror* it to another node. An *overlapped* snapshot is copied
+while the next step runs.
+
+For example, with steps of 1 s and snapshots of 0.1 s, the budget of 0.5 % allows one snapshot in 20 steps. The first
+few come sooner, and are paid from the opening balance.
+"""
 
 import math
 from collections import deque
@@ -11,8 +19,9 @@ _BUDGET: Final = 0.005
 _OPENING_S: Final = 0.5
 """The balance at the start, which buys a small state its early snapshots."""
 _LATER_WAIT_S: Final = 5.0
-"""Once earlier trainings of the process have spent that much, a new one waits this long for a periodic snapshot."""
+"""If earlier trainings of the process have spent the opening balance, a new one waits this long for a snapshot."""
 _EARLY_PACE: Final = 0.1
+"""The share of the time that snapshots may take while the opening balance lasts."""
 _EARLY_LOSS: Final = 0.25
 """While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
 _FIRST_WITHIN_S: Final = 100.0
@@ -21,9 +30,10 @@ _FIRST_WITHIN_STEPS: Final = 3
 FIRST_DELAY_S: Final = 60.0
 """How long the first snapshot may be put off to save its cost. That leaves time to allocate its memory."""
 _SECOND_WAIT_S: Final = 60.0
+"""The interval after a costly first snapshot."""
 _COSTLY_BYTES: Final = 256 << 20
 _COSTLY_S: Final = _OPENING_S / 2
-"""The interval after a first snapshot that exceeded both of these. A small one is slow only because it is the first."""
+"""A first snapshot is costly if it exceeds both of these. A small one is slow only because it is the first."""
 _RETRY_S: Final = 10.0
 """The ranks ask at least this often whether what a snapshot waits for has ended."""
 _PINNED_BYTES_PER_S: Final = 0.5e9
@@ -33,7 +43,9 @@ _PINNING_PAYS_S: Final = 240.0
 _BUSY_SHARE: Final = 0.5
 """The share of the time in which an overlapped snapshot may be under way."""
 _RECENT: Final = 3
+"""How many of the last costs are remembered."""
 _LONGEST: Final = 10_000
+"""The cap on an interval that grows, in steps."""
 _MIRROR_S: Final = 5.0
 """The shortest interval on several nodes. An agent asks for more if its mirror needs it."""
 
@@ -104,6 +116,9 @@ class MemoryCadence:
     later ones begin without periodic snapshots.
 
     `every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after.
+
+    The caller asks `due` after each step. If so, the ranks exchange their Measurements and ask `allows`. They then call
+    `taken`, or `postponed` if something else prevents the snapshot. Each of these three may move `next_at`.
     """
 
     def __init__(self, every: str, resumed: int = 0, nodes: int = 1) -> None:
@@ -125,10 +140,11 @@ class MemoryCadence:
         """The time between the newest two."""
 
         self._free_s: float | None = None
-        """What was spent outside the budget. None until the first snapshot is complete."""
+        """The time spent on snapshots that are not charged, such as the first. None until the first is complete."""
         self._free_from_s: float | None = 0.0
-        """While such a snapshot is under way, what was spent before it."""
+        """While the cost of an uncharged snapshot is awaited, the time that was spent before it. Otherwise None."""
         self._has_charged = False
+        """A snapshot after the first has been taken, so the measured cost predicts that of the next."""
         self._follows_costly_first = False
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:

@@ -1,4 +1,11 @@
-"""The collective before each snapshot, in which all ranks learn whether to take it and how the previous one went."""
+"""The collective before each snapshot, in which all ranks learn whether to take it and how the previous one went.
+
+That collective is the *meeting*. A rank has two *slots* of host memory for snapshots. A snapshot is *sealed* once a
+thread has added its digests, and its slot is *lent* while a checkpoint is written from it. An *overlapped* snapshot is
+copied during the next step, and is *torn* if that copy had to be discarded.
+
+The host normally queues kernels ahead of the device. A meeting waits for the device, and so loses that *lead*.
+"""
 
 import time
 from collections.abc import Iterator
@@ -38,6 +45,8 @@ class SnapshotExchange:
     sealing if it competes for a core, and the delay on the device after an overlapped snapshot. At each meeting at
     which all are ready, the slowest rank's costs since the last such meeting are added to the total.
     A pause for allocating counts only in the `Spending` of the process.
+
+    Call `step_done` after each step. For a snapshot, call `await_devices` and `meet`, and then copy inside `pause`.
     """
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
@@ -45,12 +54,17 @@ class SnapshotExchange:
         self._earlier_s = spending.total_s
         self._consensus = consensus
         self._node_ranks = node_ranks
+        # Moments: the training's start, the start of the steps being timed, and the end of the last meeting or pause.
         self._began = self._last_time = self._continued = time.perf_counter()
         self._last_step = resumed
         self._step_s = 1e-6
+        # Durations on this rank: the lost lead, the last meeting, and the pauses that are not charged yet. Agreed by
+        # all ranks: the total cost so far, and the cost of the last snapshot.
         self._lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
         self._setup_s = 0.0
+        """The total time of the pauses for allocating."""
         self._charged: Snapshot | None = None
+        """The last snapshot whose cost is in the total."""
 
     def step_done(self) -> None:
         """Charge the time for which the device has idled since the last meeting.
@@ -128,6 +142,7 @@ class SnapshotExchange:
 
         self._continued = time.perf_counter()
         self._exchange_s = self._continued - started
+        # `exchange_s` is still negated, so subtracting it adds the previous meeting's duration.
         self._spent_s -= worst["exchange_s"]
         if not worst["not_ready"]:
             self._spent_s += worst["spent_s"]
@@ -142,6 +157,7 @@ class SnapshotExchange:
 
         return Readiness(
             ready=not worst["not_ready"],
+            # If any rank has not sealed the newer slot, that slot is written again. Otherwise the older one is.
             slot_lent=bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
             measured=Measurements(
                 step_s=worst["step_s"],

@@ -1,5 +1,8 @@
 """The memory tier of one rank: periodic snapshots in host memory that outlives the rank.
 
+A *slot* is the memory for one snapshot of one rank. The *cadence* chooses the steps, within a budget of time. A
+*capture* lists the live tensors without copying them. On several nodes, agents *mirror* each snapshot to another node.
+
 Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
@@ -102,6 +105,9 @@ class MemoryTier:
 
     `files` are the slots of the ranks on this node. `in_memory` says that the step `resumed` was restored from them.
     `frozen` is given on all ranks or on none, and says what snapshots may omit.
+
+    After a step, the loop calls `step_done`, then `before_checkpoint` if it saves too, and `before_step` when it goes
+    on. It ends with `finish`, or with `leave` after an exception.
     """
 
     def __init__(
@@ -147,6 +153,7 @@ class MemoryTier:
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
         self._holding = False
+        """The slots take up memory that the node's budget could ask back."""
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
         self._has_answered = False
@@ -236,7 +243,11 @@ class MemoryTier:
         self._context.remove_poller(self._watch_for_fault)
 
     def _watch_for_fault(self, at_boundary: bool) -> None:
-        """A poller for the watcher thread, because the training thread may be stuck in a collective."""
+        """After a fault, answer the agent's HOLD request as soon as no snapshot is under way.
+
+        Pollers are called between steps (`at_boundary`) and on the watcher thread. This one acts only on that thread,
+        because the training thread may be stuck in a collective.
+        """
         if at_boundary or self._copying or self._snapshots.sealing:
             return
         request = self._context.stop_request()
@@ -270,6 +281,7 @@ class MemoryTier:
             self._meet_and_copy(progress, occasion, accumulating=accumulating)
 
     def _meet_and_copy(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
+        """Exchange measurements with the other ranks, and take the snapshot unless there is a reason to wait."""
         snapshots = self._snapshots
         step = progress.step
         in_use = devices.accelerators(self._train_state.parameters().values())
@@ -329,6 +341,7 @@ class MemoryTier:
         return is_optional and measured.trained_s < _MAX_COMPARING_S
 
     def _postpone(self, step: int, measured: Measurements) -> None:
+        """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
         self._cadence.postponed(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:

@@ -29,6 +29,12 @@ class SnapshotOverlap:
     Much of the cost is invisible to the host: the update may wait, the script's transfers may queue behind the copy,
     and the host loses its lead over the device. So events time the step after a snapshot, which includes all of that,
     against the step after it.
+
+    If the step after a snapshot takes 1.05 s and the next one 1.00 s, the cost is 0.05 s. The calls are `step_done`
+    after every step, and at a snapshot `cost_s`, `prepare` and `begin_timing`.
+
+    A copy is *torn* if a tensor has changed while it was copied. The stream's `fence` makes the update wait for the
+    copy.
     """
 
     def __init__(self, train_state: TrainState, warn: Callable[[str], None], *, wanted: bool) -> None:

@@ -1,4 +1,7 @@
-"""Allocates and pins a large slot while the training goes on."""
+"""Allocates and pins a large slot while the training goes on.
+
+A *slot* is the host memory for one snapshot of one rank. Preparing it in advance keeps the snapshot's pause short.
+"""
 
 import atexit
 import threading

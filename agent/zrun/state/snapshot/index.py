@@ -1,5 +1,13 @@
 """Decides which steps can be restored from what the ranks left in memory, and describes each as a manifest.
 
+A *slot* is a file in memory with one rank's copy of one step. It counts once it is *sealed* with a checksum. A *mirror*
+is another node's copy of a slot. A slot's header describes its shards thus:
+
+    blocks, spans    the metadata of each shard that the slot stores, and its (start, end, digest)
+    shared           (holder, metadata) of this rank's other shards, which another rank of its node stores for both
+    absent           in a mirror, the indices of the blocks that were left out
+    equal_on         (ranks, indices) for blocks that ranks on other hosts have too
+
 A snapshot needs every rank's slot. A mirror may lack shards that a replica on another node stores; they are taken
 from there.
 """

@@ -3,6 +3,13 @@
 The nodes say only which slots they hold. Each rank then reads the header of one old rank's slot, wherever it is, and
 the ranks build a catalog as they would for a checkpoint. A rank reads further headers only for shards that it needs.
 A remote file is named `FILE@NODE` and is read through that node's agent.
+
+An *old rank* is one of the attempt that took the snapshot, which may have had another world size. Its *part* is all its
+shards, and its *slot* is its file in memory. A *sparse* slot is another node's copy that leaves out replicated shards.
+The *catalog* says which old rank has which piece of each tensor.
+
+A restore calls `describe_node` on each node, exchanges the results, and calls `merge_nodes` and `gather_snapshot`. It
+then loads through `SnapshotReader`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -124,6 +131,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         return failed[min(failed)]
 
     try:
+        # As in a save: choose one holder among equal shards, and let rank 0 build the manifest and send it to all.
         plans = compare_parts(parts, described, lambda _: digests, FEW_WRITERS)
         stored = [
             [

@@ -4,6 +4,10 @@ What the snapshot omits stays omitted. For the rest, the ranks only name the can
 computed from the snapshot's own bytes, and the shard is omitted only if that content can be had now: from the store, or
 from the base model's files. A rank's comparison with those files counts as long as they have not changed. Otherwise the
 writer compares.
+
+A *content id* is a shard's checksum. The *store* is the folder in which zrun keeps frozen weights once for all
+checkpoints. Each rank has left a *note* with the `names` of its frozen tensors, the size and time of the base model's
+`files`, and the content ids that it has `found` in them.
 """
 
 from collections.abc import Sequence

@@ -11,6 +11,9 @@ writers have no leader and no rendezvous, because any of them may be missing:
 
 The agent shows STATUS_FILE to the other nodes for as long as the writer lives. A writer that is alone writes all.
 No other checkpoint is deleted. The last line of the output is the result, as JSON.
+
+A *draft* is the folder of the unfinished checkpoint. Its *layout* says which ranks have a file, and has an id by which
+writers see that they write the same thing. A *receipt* in the draft says that one rank's file is complete.
 """
 
 import json
@@ -69,6 +72,7 @@ class NodeWriter:
         self._node_rank = node_rank
         self._status = status
         self._tokens: set[str] = set()
+        """The random parts of this writer's file names, which keep two writers of one rank's file apart."""
         self._begun: list[tuple[Draft, drafts.Layout]] = []
 
     def run(self) -> None:

@@ -2,6 +2,12 @@
 
 A slot already has every digest, so the bytes are only verified and copied. Frozen tensors are omitted as in the job's
 other checkpoints (omission.py).
+
+persist.py uses this after the ranks have gone. A *slot* is a rank's snapshot file in memory, and the *catalog* says
+which rank stores which piece of each tensor. Of an omitted shard, a file has only the checksum, its *content id*. A
+written file is a safetensors file whose last tensor is an index:
+
+    header | the shards' bytes | index: (start, end, offsets, shape, digest) of each shard
 """
 
 import hashlib
@@ -144,6 +150,7 @@ def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored
 
     # The header states the size of the index, and the index states positions that follow the header.
     data_bytes = sum(entry.bytes for entry in entries)
+    # So the index is measured with positions of the most digits, and later padded to that size.
     index_bytes = len(_index(ordered, omitted, start=10**18))
     metadata = {"format": "pt", "step": str(snapshot.key.step)}
     header = encode_header([*entries, Entry(INDEX, "U8", [index_bytes], index_bytes)], metadata)

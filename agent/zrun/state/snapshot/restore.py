@@ -36,7 +36,11 @@ Gathered = dict[SnapshotKey, GatheredSnapshot]
 
 
 class SnapshotRestorer:
-    """One restore from memory. All ranks must create it and call its methods."""
+    """One restore from memory. All ranks must create it and call its methods.
+
+    `_candidates` yields the snapshots that all ranks agree to try, and `_try` loads one. A snapshot's *key* is its
+    (attempt, step). Wherever the type is `Snapshot | str`, the string says why the snapshot is incomplete.
+    """
 
     def __init__(self, consensus: Consensus, job: str, warn: Callable[[str], None], gathered: Gathered) -> None:
         self._consensus = consensus
@@ -116,7 +120,15 @@ class SnapshotRestorer:
     def _choices(
         self, directory: StoragePath, memory: SnapshotIndex, offered: list[SnapshotKey], refused: list[tuple[int, str]]
     ) -> list[tuple[SnapshotKey, bool]]:
-        """Return the eligible snapshots, newest first, each with whether it is local for every rank."""
+        """Return the eligible snapshots, newest first, each with whether it is local for every rank.
+
+        Every rank reports four things to all others, so that all make the same choice:
+
+            offered      the snapshots that are complete for its node, in that node's own memory
+            refused      the step and the reason of the newest one that is not
+            disk         from rank 0 only: the result of `_survey_disk`, or an "error"
+            scattered    the snapshots that might be assembled from all nodes
+        """
         disk: dict[str, Any] = {}
         if self._consensus.rank == 0:
             try:
@@ -150,9 +162,15 @@ class SnapshotRestorer:
         self._incomplete = [
             f"step {step}: {reason}" for _, reasons, _, _ in reports for step, reason in reasons if step > newest
         ]
+        # The newest step first. Within a step, a local snapshot comes first, and then the latest attempt's.
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
 
     def _survey_disk(self, directory: StoragePath) -> dict[str, Any]:
+        """Return what the snapshots have to compete with.
+
+        "newest" is the newest checkpoint's step, and "written" the key of the snapshot that it was made from, if any.
+        "claims" pairs each attempt with the step from which it has resumed.
+        """
         newest = newest_complete(directory, self._job)
         written = None
         if self._node.nodes > 1 and newest is not None:

@@ -1,5 +1,9 @@
 """Periodic snapshots of one rank in host memory, the same for CPU and accelerator state.
 
+A *slot* is a file in memory that holds one snapshot. To *seal* it is to append its header and digests, which makes it
+valid. A rank's *share* is the shards that it copies. An *index* numbers all of the rank's captured shards, and a
+*position* only those in its slot.
+
 Two slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
 survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
 
@@ -88,6 +92,7 @@ class Snapshots:
     def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
         self._origin = origin
         self._neighbours = frozenset(paths)
+        """The ranks on this node, including this one."""
         self._threads = threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         # The first slot is written next.
@@ -139,6 +144,10 @@ class Snapshots:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError.
 
         `omitted` has the content ids of the held shards that are only listed, by index into the captured ones.
+
+           with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
+            a small snapshot         it is copied and sealed before this returns
+            any other                it is copied now, and sealed by a thread
         """
         omitted = omitted or {}
         self.wait()
@@ -287,6 +296,11 @@ def _seal(
 
 
 def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int], host_ranks: frozenset[int]) -> _Share:
+    """Choose the shards that this rank stores, and describe them for the slot's header.
+
+    "blocks" lists those shards, and "shared" the rank's other shards, each with the neighbour that stores it.
+    "elsewhere" and "equal_on" name the blocks that other hosts have too, and so need not be sent to another node.
+    """
     holders = _holders(state, rank, neighbours)
     indices = [index for index, holder in enumerate(holders) if holder == rank]
     described: dict[str, Any] = {
@@ -313,6 +327,8 @@ def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list
     """The rank that stores each shard. All members of a replica group compute the same split.
 
     A shard stays with the rank that writes it to checkpoints, if that rank is on this node.
+
+    The other shards go, largest first, to whichever of their holders on this node has the fewest bytes so far.
     """
     shards = state.shards
     local = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
@@ -335,9 +351,10 @@ def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list
 
 
 def _usefulness(path: str, job: str, resumed: int) -> tuple[int, int]:
-    """Sort key for slots left by earlier attempts. A step after `resumed` is one that some rank never sealed.
+    """Return a sort key for a slot left by an earlier attempt. The least useful slot is overwritten first.
 
-    Of two snapshots of one step, the earlier attempt's is the one known to be complete.
+    A later step is more useful, but one after `resumed` is useless, because some rank never sealed it. Of two snapshots
+    of one step, the earlier attempt's is the one known to be complete.
     """
     header = snapshot_slot.read(path)
     if header is None or header["job"] != job or header["step"] > resumed:

@@ -90,6 +90,7 @@ class Slot:
         self.digests: dict[int, str] = {}
         """By index into the tensors. Complete once the slot is sealed."""
         self._fingerprints: dict[int, str] = {}
+        """By index: what identified each frozen tensor's content at the last `fill`, so that the next can skip it."""
 
     @property
     def is_allocated(self) -> bool:
@@ -143,6 +144,7 @@ class Slot:
             raise
 
         assert self._buffer is not None
+        # This cuts off the JSON and the seal, which follow the tensors.
         os.truncate(self.path, self._size)
         if layout != self._layout:
             self.copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]

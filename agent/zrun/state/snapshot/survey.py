@@ -1,4 +1,8 @@
-"""Finds a job's snapshots and their writers on all its nodes, when there are no ranks to exchange what they hold."""
+"""Finds a job's snapshots and their writers on all its nodes, when there are no ranks to exchange what they hold.
+
+A *writer* is a node's process that turns a snapshot into a checkpoint (persist.py). A *slot* holds one rank's part of a
+snapshot. A *mirror* is its copy on another node, and is *sparse* if it leaves out shards that replicas have too.
+"""
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,6 +1,9 @@
 """A rank's side of its node's host memory budget, which the agent decides (zrun.agent.decisions.memory_budget).
 
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
+
+zrun holds memory for two uses: snapshots, and the *staging* buffers from which checkpoints are written. It also leaves
+room for the script's own saves, which may gather the whole state on one host.
 """
 
 from collections.abc import Collection
@@ -13,11 +16,13 @@ from zrun.core.ipc.peer_snapshots import Peers
 from zrun.state.tensors.save_reserve import StateSizes, reserve_bytes
 
 _heartbeats: list[HeartbeatWriter] = []
+"""This rank's heartbeat block, in which the agent publishes the limits. Empty without an agent."""
 _state_bytes = 0
+"""The room to leave for one save of the script."""
 _gathered_bytes = 0
 """The part of `_state_bytes` that the framework's sharded checkpoints would not need."""
 _saves_shards: bool | None = None
-"""None without a framework."""
+"""Whether the framework's checkpoints leave the optimizer's state sharded. None without a framework."""
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -39,6 +44,7 @@ def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     own = int(MAX_SHARE * (free_memory() // nodes + allocated))
     if not _heartbeats or (limit := _heartbeats[0].memory_limit(use)) is None:
         return own
+    # The agent may not yet know how much the script's saves need. What it has left too little comes off the limit.
     room = _heartbeats[0].memory_limit(RankMemory.CONSOLIDATED)
     missing = 0 if room is None else max(0, _state_bytes - room)
     return max(0, min(own, limit - missing // nodes))

@@ -5,6 +5,15 @@ its shards as a *pattern*, which sorts the names into classes and is the same on
 Tensors that share a class in every pattern form a *family*. They have the same holders, so one plan serves them all.
 
 A *unit* is one rank's shards of one family and class. Ranks compare their shards a unit at a time.
+
+For example, two ranks each hold half of `q` and `k`, both of shape [8, 4], and half of `bias`, of shape [8]:
+
+    pattern, on both ranks    q and k are in class 0, and bias is in class 1
+    places of rank 1          class 0 has offsets (4, 0) and size (4, 4); class 1 has offsets (4,) and size (4,)
+    families                  {k, q} and {bias}, each with two holders
+    units of rank 1           its halves of k and q; its half of bias
+
+The *catalog* is the table in a checkpoint that says which rank stores which piece of each tensor.
 """
 
 import math
@@ -68,6 +77,7 @@ def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
     (offsets, local shape) of a class.
     """
     classes: dict[tuple[Any, ...], int] = {}
+    # Shards are in one class if they agree in every field but the name.
     numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
     kinds = [(dtype, shape, tag) for dtype, shape, _, _, tag in classes]
     return [[shard.name for shard in shards], numbers, kinds], [(offsets, local) for _, _, offsets, local, _ in classes]
@@ -90,6 +100,7 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
     for name in sorted(classes):
         names.setdefault(tuple(classes[name]), []).append(name)
 
+    # Each (pattern, class) of a signature makes all ranks with that pattern holders. Units are numbered per pattern.
     families: list[Family] = []
     units: list[dict[tuple[int, int], int]] = [{} for _ in alike]
     for signature, members in names.items():
@@ -100,6 +111,7 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
             holders += _holders(alike[number], kinds[kind], places, kind, unit)
         families.append(Family(members, sorted(holders, key=lambda holder: holder.piece.rank)))
 
+    # Look up each shard's unit, once for all ranks with the same pattern.
     family_of = {name: index for index, family in enumerate(families) for name in family.names}
     by_pattern: dict[int, list[int]] = {}
     for (key, group), own in zip(ranks.items(), units, strict=True):

@@ -41,6 +41,13 @@ def find_device(
     """Return the device for a saved tensor, or None if the record does not say.
 
     Optimizer state passes the name and the live tensor of its `parameter`, which then takes the place of the model.
+
+    The model or the parameter is the *anchor*:
+
+        the tensor was on    the anchor was on    the anchor is on    result
+        cuda                 cuda                 cuda:3              cuda:3
+        cpu                  cuda                 cuda:3              cpu
+        cuda                 cuda                 cpu                 None
     """
     anchor_name = ""
     anchor_device = source.model_device

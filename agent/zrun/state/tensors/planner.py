@@ -2,6 +2,14 @@
 
 Rank 0 finds the ranks with equal shards (`Judge`), and tells each rank about its own. Each group of such ranks then
 splits its shards by itself (`assign`). zrun.state.components.comparison carries the messages.
+
+Tensors that are sharded alike form a *family*. A *holder* is a rank with one piece of each of them, and those shards
+are one of its *units*. Holders of the same piece are *rivals*, whose contents are compared. Ranks are sent *packed*, as
+[start, stop, step] ranges.
+
+Say that ranks 0, 1 and 2 hold the same piece, and rank 2's content differs. Ranks 0 and 1 get the role _COMMON, and one
+of them writes it. Rank 2 gets _OWN, and writes it under a name of its own. A buffer that DDP broadcasts has the tag
+Replication.FIRST: its lowest holder writes it, and the others get _DROPPED.
 """
 
 import heapq
@@ -22,7 +30,7 @@ _BYTES_PER_WRITER: Final = 64 << 20
 _COMMON, _OWN, _DROPPED = range(3)
 """A shard is stored once for its equal holders, by each of them under its own name, or not at all."""
 Verdict = list[Any]
-"""One of those three, the packed ranks with equal content, and for the lowest holder all holders grouped by content."""
+"""[role, the packed ranks with equal content, all holders grouped by content]. Only the lowest holder gets groups."""
 
 
 class Ranks(tuple[int, ...]):  # noqa: SLOT001 - a tuple's subclass can have no slots

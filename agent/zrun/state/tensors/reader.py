@@ -2,6 +2,15 @@
 
 This allows resharding: state saved by 4 ranks loads on 2 or 3, and state saved by DDP loads into a sharded model,
 provided that names and shapes match.
+
+A *shard* is the part of a tensor that this rank wants, and a *chunk* is a part that some rank has stored. If 4 ranks
+have saved 8 rows, rank 0 of 2 fills its rows 0 to 3 from the chunks with rows 0 to 1 and 2 to 3. The manifest either
+lists the chunks, or has a *catalog* that says which rank stores which *piece*; that rank's file then has an index with
+the byte range.
+
+A tensor that differed between ranks is also stored under per-rank names. An *omitted* chunk is a frozen weight of which
+only the checksum, its *content id*, was saved. Its content comes from the script's own tensor, from zrun's store of
+frozen weights, or from the base model's files.
 """
 
 import math
@@ -160,6 +169,7 @@ class CheckpointReader:
             raise CheckpointError(f"{shard.name}: {missing} of {shard.local.numel()} elements are missing")
 
     def _stored_name(self, name: str) -> str:
+        """Return the name of this rank's own copy of a tensor if there is one to use, and else the shared name."""
         if self.same_world and self.has(own := per_rank_name(name, self._rank)):
             return own
         if not self.has(name):
@@ -170,6 +180,7 @@ class CheckpointReader:
         return self.manifest.tensors[self._stored_name(name)]
 
     def _has_part(self, name: str, shard: Shard) -> bool:
+        """Whether the stored tensor overlaps the shard. Other dimensions count too, so that the caller reports them."""
         alike = len(self.manifest.tensors[name].shape) == len(shard.shape)
         return not alike or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
 

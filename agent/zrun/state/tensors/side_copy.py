@@ -3,6 +3,9 @@
 Nothing locks the tensors meanwhile, so the copy is verified by content. The device computes their checksums ahead of
 the script's next kernel, and the host computes those of the finished copies. This finds a write of any kind and timing,
 including one through `.data` or from a graph, and one that is undone before the copy ends.
+
+   training thread    start: queue the checksums | forward and backward | fence: wait for the copies | update
+    another thread                                | run: queue the copies, wait for them, and verify them
 """
 
 import os
@@ -89,6 +92,7 @@ class SideCopy:
         sources = [source for _, source in pairs]
         self._addresses = [source.data_ptr() for source in sources]
         self._packs = find_packs(sources)
+        """Groups of sources, by index, that get one checksum together."""
         self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
         self._summed = record_event(device)
         self._queued = threading.Event()

@@ -59,7 +59,9 @@ class StagingBuffers:
         self._copies = 0
         self._unpinned: list[torch.Tensor] = []
         self._slots: dict[tuple[str, int], torch.Tensor] = {}
+        """The range of a buffer that belongs to each shard, by the shard's key and size in bytes."""
         self._buffers: list[HostBuffer] = []
+        """The buffers that have moved here from `_unpinned`. Creating a HostBuffer pins its memory for a GPU."""
         self.bytes = 0
         """The amount of host memory allocated."""
 
