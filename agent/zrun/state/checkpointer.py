@@ -110,7 +110,7 @@ class Checkpointer:
         """The ranks that can write to the directory, or None if all can."""
         self.frozen: FrozenTensors | None = None
         """Set by `track_frozen`, on all ranks or on none."""
-        self._sized: Comparison | None = None
+        self._measured_replicas: Comparison | None = None
         """The comparison of the ranks' shards at which the state was last measured. Another layout gives a new one."""
         self._on_misfit = on_misfit
         self._aborted = aborted
@@ -126,11 +126,11 @@ class Checkpointer:
         self._committed = committed
         self._flight: SaveOutcome | None = None
 
-        self._elsewhere = False
+        self._starts_elsewhere = False
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
         self._gathered: Gathered = {}
         """The snapshots that `preview` has assembled from several nodes, so that `restore` need not do it again."""
-        self._reading: int | None = None
+        self._resumed_step: int | None = None
         """The step of the checkpoint that this attempt has resumed from, which pruning must keep."""
         self._claim: FencingToken | None = None
         self._warned: set[str] = set()
@@ -202,7 +202,7 @@ class Checkpointer:
 
         """
         started = time.monotonic()
-        self._elsewhere = self._fresh or resume != "auto"
+        self._starts_elsewhere = self._fresh or resume != "auto"
         if resume == "never":
             return RestoreResult(None, None)
 
@@ -221,8 +221,8 @@ class Checkpointer:
             folder,
             train_state,
             fingerprint | {"seed": self._seed},
-            others=self._elsewhere,
-            committed=None if self._elsewhere else self._committed,
+            others=self._starts_elsewhere,
+            committed=None if self._starts_elsewhere else self._committed,
         )
         if result.progress is None and snapshots.overwritten:
             raise CheckpointError(
@@ -232,7 +232,7 @@ class Checkpointer:
             )
 
         if result.path is not None and result.path.parent == self.directory and result.progress is not None:
-            self._reading = result.progress.step
+            self._resumed_step = result.progress.step
         return replace(result, seconds=time.monotonic() - started)
 
     def preview(self, resume: str) -> Progress | None:
@@ -266,7 +266,7 @@ class Checkpointer:
         """Fence off earlier attempts. All ranks must call this before the first step. Raises CheckpointError."""
 
         def act() -> list[Any]:
-            if self._elsewhere:
+            if self._starts_elsewhere:
                 foreign = fencing.find_foreign(self.directory, self._job)
                 if foreign:
                     place = fencing.archive(self.directory, self._job, foreign)
@@ -340,8 +340,8 @@ class Checkpointer:
         If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
-        if state.replicas is not self._sized:
-            self._sized = state.replicas
+        if state.replicas is not self._measured_replicas:
+            self._measured_replicas = state.replicas
             world_size = self._consensus.world_size
             replica_counts = [len(equal) for equal in state.replicas.equal]
             sizes = save_reserve.measure(state.shards, replica_counts, train_state.parameters(), world_size)
@@ -479,7 +479,7 @@ class Checkpointer:
         if self._rank != 0 or self._keep is None:
             return []
         try:
-            return commit.prune(self.directory, self._keep, self._keep_every, self._reading, self._warn_once)
+            return commit.prune(self.directory, self._keep, self._keep_every, self._resumed_step, self._warn_once)
         except OSError as error:
             self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
             return []

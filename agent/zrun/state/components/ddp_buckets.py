@@ -23,6 +23,8 @@ from zrun.core.hooks.patches import acquire
 from zrun.restart.models.comm_hooks import unknown_state
 
 INEXACT: Final = "a resumed run may differ from an uninterrupted one in the last bits with 3 or more ranks"
+_NEVER_REBUILDS: Final = ""
+"""The obstacle of a DDP that keeps its first buckets. It is empty, because there is nothing to warn of."""
 
 
 def parameters(ddp: DistributedDataParallel) -> dict[str, nn.Parameter]:
@@ -35,11 +37,11 @@ def parameters(ddp: DistributedDataParallel) -> dict[str, nn.Parameter]:
 
 
 def find_obstacle(ddp: DistributedDataParallel) -> str | None:
-    """Return why this DDP cannot be primed, None if it can, or "" if it never rebuilds its buckets."""
+    """Return why this DDP cannot be primed, None if it can, or _NEVER_REBUILDS if it need not be."""
     if ddp._use_python_reducer:  # noqa: SLF001 - it has no public name
-        return ""
+        return _NEVER_REBUILDS
     if ddp.find_unused_parameters and not ddp.static_graph:
-        return ""
+        return _NEVER_REBUILDS
     if ddp.mixed_precision is not None:
         return f"the bucket order of DDP(mixed_precision=...) cannot be restored: {INEXACT}"
     if any(hasattr(parameter, "_in_backward_optimizers") for parameter in ddp.module.parameters()):
@@ -177,7 +179,7 @@ class BucketOrder:
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self._ddp = ddp
-        self._now: dict[str, int] = {}
+        self._arrivals: dict[str, int] = {}
         """Arrival counts in the current backward pass, ordered by latest arrival."""
         self._counts: dict[str, int] | None = None
         """How often each gradient arrived in the first backward pass. None until that has ended."""
@@ -188,19 +190,19 @@ class BucketOrder:
         if self._patches is not None:
             for name, parameter in parameters(ddp).items():
                 self._patches.register("Tensor.register_post_accumulate_grad_hook", parameter, self._listener(name))
-            self._patches.register("nn.Module.register_forward_pre_hook", ddp, lambda *_: self._close())
+            self._patches.register("nn.Module.register_forward_pre_hook", ddp, lambda *_: self._end_backward())
 
     def _listener(self, name: str) -> Callable[[torch.Tensor], None]:
         def arrived(_: torch.Tensor) -> None:
             # Under no_sync() nothing is reduced, and DDP does not count these arrivals either.
             if self._ddp.require_backward_grad_sync:
-                self._now[name] = self._now.pop(name, 0) + 1
+                self._arrivals[name] = self._arrivals.pop(name, 0) + 1
 
         return arrived
 
-    def _close(self) -> None:
+    def _end_backward(self) -> None:
         """Finish recording a backward pass, at the next forward pass or the end of the step."""
-        seen, self._now = self._now, {}
+        seen, self._arrivals = self._arrivals, {}
         if not seen or self._patches is None:
             return
         if self._counts is None:
@@ -208,9 +210,9 @@ class BucketOrder:
             if self._ddp.static_graph:
                 return
         self._order = list(seen)
-        self._forget()
+        self._remove_hooks()
 
-    def _forget(self) -> None:
+    def _remove_hooks(self) -> None:
         if self._patches is not None:
             self._patches.remove()
             self._patches = None
@@ -220,7 +222,7 @@ class BucketOrder:
 
         The order is a list of parameter names. With static_graph=True, the result is {"counts": ..., "order": ...}.
         """
-        self._close()
+        self._end_backward()
         if not self._ddp.static_graph or self._counts is None:
             return self._order
         return {"counts": self._counts, "order": self._order}
@@ -244,11 +246,11 @@ class BucketOrder:
         if counts.keys() - params.keys() or (not static and params.keys() - counts.keys()):
             return f"the trainable parameters changed since the checkpoint: {INEXACT}"
 
-        self._now = {}
+        self._arrivals = {}
         self._counts = dict(counts)
         if order is not None:
             self._order = list(order)
-            self._forget()
+            self._remove_hooks()
         if static:
             prime_static(self._ddp, counts, order)
         elif _needs_priming(self._ddp):

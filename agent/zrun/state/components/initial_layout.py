@@ -48,7 +48,7 @@ class InitialLayout:
         }
         """The initial dtype and shape of each buffer. A tensor subclass counts as the plain tensors inside it."""
 
-        self._parameters = _parameter_shapes(models)
+        self._initial_parameters = _parameter_shapes(models)
         self._lazy = {
             f"{component}/{name}"
             for component, model in models.items()
@@ -69,13 +69,13 @@ class InitialLayout:
         self._began = {rename(name): shape for name, shape in self._began.items()}
         self._requires_grad = {rename(name): flag for name, flag in self._requires_grad.items()}
         self._toggled = set(map(rename, self._toggled))
-        self._parameters = {rename(name): shape for name, shape in self._parameters.items()}
+        self._initial_parameters = {rename(name): shape for name, shape in self._initial_parameters.items()}
         self._lazy = set(map(rename, self._lazy))
         self._cast_by_load = set(map(rename, self._cast_by_load))
 
     def shapes(self) -> dict[str, list[Any]]:
         """Return the initial [dtype, *shape] of every buffer, and of the parameters that a load has cast."""
-        cast = {name: began for name, began in self._parameters.items() if name in self._cast_by_load}
+        cast = {name: began for name, began in self._initial_parameters.items() if name in self._cast_by_load}
         return {name: _encode_shape(name, began) for name, began in (self._began | cast).items()}
 
     def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
@@ -87,7 +87,7 @@ class InitialLayout:
                 initial_shapes[name] = _encode_shape(name, began) if began is not None else None
 
         for name, parameter in model.parameters.items():
-            began = self._parameters.get(f"{component}/{name}")
+            began = self._initial_parameters.get(f"{component}/{name}")
             was_cast = began is not None and began[0] != parameter.dtype and began[1] == parameter.shape
             if began is not None and was_cast and model.can_cast(parameter):
                 initial_shapes[name] = _encode_shape(name, began)
@@ -102,9 +102,9 @@ class InitialLayout:
             for name in self.changed(component, model).get(INITIAL_SHAPES_KEY, ())
         }
 
-        descriptions = [f"{name} was removed" for name in self._parameters if name not in now]
+        descriptions = [f"{name} was removed" for name in self._initial_parameters if name not in now]
         for name, shape in now.items():
-            began = self._parameters.get(name)
+            began = self._initial_parameters.get(name)
             if began is None and name not in self._lazy:
                 descriptions.append(f"{name} was added")
             elif began is not None and began != shape and name not in recorded:

@@ -150,7 +150,7 @@ class TrainState:
         for root in self.models.values():
             check_adapters(root)
 
-        self._newest: dict[str, ModuleIndex] = {}
+        self._indexes: dict[str, ModuleIndex] = {}
         self._engines = EngineState({})
         models = self._named()
 
@@ -175,7 +175,7 @@ class TrainState:
 
         self._streams = streams
         self.loader = loader
-        self._sampled = loader if loader is not None and loader.sampler is not None else None
+        self._sampling_loader = loader if loader is not None and loader.sampler is not None else None
         """The loader, if it has a sampler whose state must be saved."""
         self.on_capture: Callable[[dict[str, Any], list[str]], None] | None = None
         """Called by `flatten` with the values, and with the reason for each piece of state that it had to omit."""
@@ -188,7 +188,7 @@ class TrainState:
 
         # How the script has set things up, so that a save can tell what training has changed.
         self._initial = InitialLayout(models)
-        self._groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
+        self._initial_groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
         self._non_persistent = {
             component: NonPersistentBuffers(model) for component, model in self._all_modules().items()
         }
@@ -215,7 +215,7 @@ class TrainState:
         self.models = renamed(self.models)
         self.optimizers = renamed(self.optimizers)
         self.stateful = renamed(self.stateful)
-        self._groups = renamed(self._groups)
+        self._initial_groups = renamed(self._initial_groups)
         self._non_persistent = renamed(self._non_persistent)
         self._own_dtypes = renamed(self._own_dtypes)
         self._began_in_eval = renamed(self._began_in_eval)
@@ -255,13 +255,13 @@ class TrainState:
                 # Parameters that an evaluation left unsharded would look like whole ones.
                 if hasattr(type(module), "set_reshard_after_forward") and hasattr(module, "reshard"):
                     module.reshard()  # type: ignore[operator]
-        self._newest = {component: index_module(model) for component, model in self.models.items()}
-        self._engines = EngineState(self._newest)
-        return self._newest
+        self._indexes = {component: index_module(model) for component, model in self.models.items()}
+        self._engines = EngineState(self._indexes)
+        return self._indexes
 
     def _all_modules(self) -> dict[str, ModuleIndex]:
         """The models, and the extras that are modules but are saved through their own state_dict()."""
-        return self._newest | {
+        return self._indexes | {
             name: index_module(stateful) for name, stateful in self.stateful.items() if isinstance(stateful, nn.Module)
         }
 
@@ -296,7 +296,7 @@ class TrainState:
             for name, parameter in self.parameters().items()
             if first_names.setdefault(id(parameter), name) == name
         }
-        synced = {f"{component}/{name}" for component, model in self._newest.items() for name in model.synced}
+        synced = {f"{component}/{name}" for component, model in self._indexes.items() for name in model.synced}
 
         def copies(name: str) -> Replication:
             return Replication.EQUAL if name in synced else Replication.OWN
@@ -304,7 +304,7 @@ class TrainState:
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
             if name in self.optimizers or not any(_forwards(optimizer, state.optimizer) for state in states):
-                began = self._groups.setdefault(name, get_groups(optimizer))
+                began = self._initial_groups.setdefault(name, get_groups(optimizer))
                 groups = self._engines.partitions(optimizer)
                 weights = self._engines.weights
                 if groups is None:
@@ -349,13 +349,13 @@ class TrainState:
             if component in self._own_dtypes and (cast := self._own_dtypes[component].changed(model)):
                 values[f"dtypes/{component}"] = cast
 
-        if self._sampled is not None:
+        if self._sampling_loader is not None:
             try:
-                flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
+                flatten_into(SAMPLER, self._sampling_loader.sampler_state(), shards, values)
             except CheckpointError as error:
                 omitted.append(str(error))
 
-        other_shards, other_values = self._others()
+        other_shards, other_values = self._flatten_others()
         shards += custom_shards + other_shards
         _check_unique_names(shards)
         values |= other_values | self._initial.save_requires_grad(self.parameters())
@@ -365,7 +365,7 @@ class TrainState:
 
     def _model_device(self) -> torch.device:
         """The device of the first model's weights. An engine may keep them apart from the parameters."""
-        for model in self._newest.values():
+        for model in self._indexes.values():
             return model.partitions[0].tensor.device if model.partitions else model.device
         return placement.HOST
 
@@ -409,14 +409,14 @@ class TrainState:
                     with same_containers(with_nested(self.optimizers).values()):
                         state.load(source, tensors | self.parameters())
 
-    def _others(self) -> tuple[list[Shard], dict[str, Any]]:
+    def _flatten_others(self) -> tuple[list[Shard], dict[str, Any]]:
         """Return the part of `flatten` other than model tensors and optimizers. It is usually small."""
         shards: list[Shard] = []
         values: dict[str, Any] = {}
         for name, stateful in self.stateful.items():
             flatten_into(name, _state_of(stateful), shards, values)
             values[f"kind/{name}"] = _kind(stateful)
-        for component, model in self._newest.items():
+        for component, model in self._indexes.items():
             for name, module in model.extra.items():
                 key = f"{component}/{name}._extra_state"
                 flatten_into(key, module.get_extra_state(), shards, values)
@@ -430,13 +430,13 @@ class TrainState:
 
     def indexes(self) -> Mapping[str, ModuleIndex]:
         """Return the contents of each model, as of the last `flatten`."""
-        return self._newest
+        return self._indexes
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return the parameters of all models by full name, as of the last `flatten`."""
         return {
             f"{component}/{name}": parameter
-            for component, model in self._newest.items()
+            for component, model in self._indexes.items()
             for name, parameter in model.parameters.items()
         }
 
@@ -447,7 +447,7 @@ class TrainState:
     def parameter_shapes(self) -> dict[str, list[Any]]:
         """Return [dtype, *shape] of each whole parameter, as of the last `flatten`."""
         shapes: dict[str, list[Any]] = {}
-        for component, model in self._newest.items():
+        for component, model in self._indexes.items():
             for name, parameter in model.parameters.items():
                 for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
                     shape, dtype = model.describe(tensor)
@@ -456,7 +456,7 @@ class TrainState:
 
     def misfits(self) -> list[str]:
         """Return why a restarted script could not load the state of the last `flatten`, if it sets up as before."""
-        return self._initial.misfits(self._newest)
+        return self._initial.misfits(self._indexes)
 
     def layout(self) -> Layout:
         """Return the structure that a compatible checkpoint must have."""
@@ -523,9 +523,9 @@ class TrainState:
         for component, model in self._all_modules().items():
             if component not in skip and f"buffers/{component}" in source.values:
                 self._read_module_state(component, model, source)
-        if self._sampled is not None and SAMPLER in source.values:
+        if self._sampling_loader is not None and SAMPLER in source.values:
             saved = decode(source.values[SAMPLER], read)
-            self._deferred.append(partial(self._sampled.load_sampler_state, saved))
+            self._deferred.append(partial(self._sampling_loader.load_sampler_state, saved))
 
     def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
         """Read a module's non-persistent buffers and its train or eval modes. The root module has the name ""."""

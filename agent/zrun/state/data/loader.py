@@ -141,8 +141,8 @@ class Loader:
         """For a stream, [global batches, samples] of each completed epoch."""
         self._quarantined: frozenset[str] = frozenset()
         self._plans: Plans | None = None
-        self._reading = False
-        self._known: BatchIndex | None = None
+        self._is_iterating = False
+        self._cached_index: BatchIndex | None = None
         self._sampler_state: SamplerState | None = None
         self._drawn: samplers.MaterializedOrder | None = None
         """The epoch's whole order, if the sampler can only be iterated."""
@@ -152,11 +152,11 @@ class Loader:
         """Running checksum of the global batches consumed in this process; equal on ranks that see the same data."""
 
         if self._kind in {"samples", "shards"}:
-            self._batches()  # reject an empty or too small dataset early
+            self._batch_index()  # reject an empty or too small dataset early
 
     def __len__(self) -> int:
         """Return the number of global batches per epoch. Raises TypeError for a stream."""
-        cursor = self._batches().cursor
+        cursor = self._batch_index().cursor
         if isinstance(cursor, StreamCursor):
             raise TypeError("len() is not defined for a streaming dataset")
         return cursor.batches
@@ -198,7 +198,7 @@ class Loader:
                 self._drawn.load_state_dict(state["drawn"])
 
     def _identity(self) -> list[Any]:
-        return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batches().facts.samples]
+        return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batch_index().facts.samples]
 
     def attach(self, rank: int, world_size: int, seed: int) -> None:
         """Bind the Loader to a rank. Session calls this. `seed` applies unless the Loader has its own."""
@@ -206,11 +206,11 @@ class Loader:
         self._place = (rank, world_size)
         if self._seed is None:
             self._seed = seed
-        self._known = None
+        self._cached_index = None
         self._planned = {}
         if self._sampler is not None:
             self._sampler_state = SamplerState(self._sampler, self.dataset)
-        self._batches()
+        self._batch_index()
 
     def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
         """Set the position without reading any data. Session calls this on every rank.
@@ -230,7 +230,7 @@ class Loader:
         self._ended = [list(epoch) for epoch in ended]
 
     def _refuse_while_reading(self) -> None:
-        if self._reading:
+        if self._is_iterating:
             raise UsageError("the Loader is being iterated; call attach() and seek() before iteration starts")
 
     @property
@@ -249,7 +249,7 @@ class Loader:
 
     def remarks(self) -> list[str]:
         """Return warnings about the cost of the sampler."""
-        return samplers.remarks(self._sampler, self._batches().facts.samples) if self._kind == "sampler" else []
+        return samplers.remarks(self._sampler, self._batch_index().facts.samples) if self._kind == "sampler" else []
 
     def fingerprint(self) -> str:
         """Identify the data by the dataset's `fingerprint()`, or else by its class and length."""
@@ -262,11 +262,11 @@ class Loader:
 
     def facts(self) -> DataFacts:
         """Return the parameters that determine the batches."""
-        return replace(self._batches().facts, ended=self._ended, skip=sorted(self._quarantined))
+        return replace(self._batch_index().facts, ended=self._ended, skip=sorted(self._quarantined))
 
-    def _batches(self) -> BatchIndex:
+    def _batch_index(self) -> BatchIndex:
         """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
-        if self._known is None:
+        if self._cached_index is None:
             epochs: Epochs | None = None
             if self._kind == "sampler":
                 epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
@@ -291,8 +291,8 @@ class Loader:
                 samples=samples,
                 shards=shards,
             )
-            self._known = BatchIndex(facts, epochs)
-        return self._known
+            self._cached_index = BatchIndex(facts, epochs)
+        return self._cached_index
 
     @property
     def done(self) -> int:
@@ -302,7 +302,7 @@ class Loader:
     def cursor(self, done: int | None = None) -> DataCursor:
         """Return the position to checkpoint: after batch `done`, or by default the current one."""
         done = self._ordinal_done if done is None else done
-        following = self._batches_now().span(done + 1)
+        following = self._current_index().span(done + 1)
         return {
             "ordinal": done,
             "epoch": following.epoch,
@@ -316,22 +316,22 @@ class Loader:
 
         For a stream, they are positions in the epoch.
         """
-        return self._batches_now().indices(ordinal)
+        return self._current_index().indices(ordinal)
 
     def batch_id(self, ordinal: int) -> BatchId:
         """Return the id of global batch `ordinal` (from 1), which is the same at any world size."""
-        return self._batches_now().name(ordinal)
+        return self._current_index().name(ordinal)
 
-    def _batches_now(self) -> BatchIndex:
+    def _current_index(self) -> BatchIndex:
         """Return the batch index, updated with a stream's known epoch lengths."""
-        return BatchIndex(self.facts()) if self._kind == "stream" else self._batches()
+        return BatchIndex(self.facts()) if self._kind == "stream" else self._batch_index()
 
     def plan(self, after: int) -> BatchPlan | None:
         """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
 
-        batches = self._batches()
+        batches = self._batch_index()
         skipped = []
         while True:
             after += 1
@@ -378,19 +378,19 @@ class Loader:
             UsageError: If the Loader is not attached to a rank or is already being iterated.
 
         """
-        if self._reading:
+        if self._is_iterating:
             raise UsageError("the Loader is already being iterated")
         if self._place is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
 
-        self._reading = True
+        self._is_iterating = True
         # A separate generator keeps DataLoader from consuming the script's random numbers.
         generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
         options = {"generator": generator, "collate_fn": as_is, **self._options}
         try:
             yield from self._streamed(self._place, options) if self._kind == "stream" else self._mapped(options)
         finally:
-            self._reading = False
+            self._is_iterating = False
             self._plans = None
 
     def _mapped(self, options: dict[str, Any]) -> Iterator[Share]:
@@ -417,7 +417,7 @@ class Loader:
             place=place,
             max_epochs=self._epochs,
             quarantined=self._quarantined,
-            name=self._batches().named,
+            name=self._batch_index().named,
             collate=self._collate,
         )
         stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)

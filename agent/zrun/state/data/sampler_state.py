@@ -82,7 +82,7 @@ class SamplerState:
         attributes_only: bool = False,
         baseline: Baseline = Baseline.CREATED,
     ) -> None:
-        self._own = has_state_dict(sampler) and not attributes_only
+        self._uses_state_dict = has_state_dict(sampler) and not attributes_only
         self._sampler = sampler
         self._excluded = (dataset, sampler, *outer)
 
@@ -108,7 +108,7 @@ class SamplerState:
         }
 
     def _attributes(self) -> dict[str, Any]:
-        attributes = {} if self._own else attributes_of(self._sampler)
+        attributes = {} if self._uses_state_dict else attributes_of(self._sampler)
         return {
             name: value
             for name, value in attributes.items()
@@ -121,7 +121,7 @@ class SamplerState:
         With `undoing`, the changed attributes have their initial values, so that loading the state undoes the changes.
         That requires Baseline.COPIED.
         """
-        if self._own:
+        if self._uses_state_dict:
             return {"own": self._sampler.state_dict()}
 
         changed = {
@@ -138,7 +138,7 @@ class SamplerState:
         return {"changed": changed, "inner": inner}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if "own" in state and self._own:
+        if "own" in state and self._uses_state_dict:
             self._sampler.load_state_dict(state["own"])
         for name, value in state.get("changed", {}).items():
             set_attribute(self._sampler, name, updated(attributes_of(self._sampler).get(name), value))

@@ -17,7 +17,7 @@ from zrun.state.data.sharded import ShardedDataset
 
 Key = tuple[int, int, int]
 """(epoch, index, draw). `draw` determines the sample's seed, and equals the index unless indices can repeat."""
-_KNOWN: Final = 0x7A72756E
+_PROBE_SEED: Final = 0x7A72756E
 """An arbitrary seed, from which a batch is read to find out whether it draws random numbers."""
 
 
@@ -32,8 +32,8 @@ class SeededDataset:
         self._dataset = dataset
         self._seed = seed
         self._collate = collate
-        self._draws = False
-        self._own: list[Seeder] | None = None
+        self._needs_seeding = False
+        self._seeders: list[Seeder] | None = None
         """For generators in the dataset and collate_fn. They are found after the first read, which may create them."""
 
     def __len__(self) -> int:
@@ -49,14 +49,14 @@ class SeededDataset:
             raise RuntimeError("the dataset or collate_fn raised StopIteration") from error
 
     def _collated(self, micro_batches: list[list[Key]]) -> list[Any]:
-        if not self._draws:
+        if not self._needs_seeding:
             before = _reset_generators()
             quiet = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
-            if self._own is None:
-                self._own = find_seeders(self._dataset, self._collate)
-            if not self._own and _draw() == before:
+            if self._seeders is None:
+                self._seeders = find_seeders(self._dataset, self._collate)
+            if not self._seeders and _draw() == before:
                 return quiet
-            self._draws = True
+            self._needs_seeding = True
         # A random collate_fn (masking, mixing) continues from the state after the last sample.
         return [self._collate(self._read(keys)) for keys in micro_batches]
 
@@ -67,7 +67,7 @@ class SeededDataset:
         batch: list[Any] = []
         for epoch, _, draw in keys:
             if not quiet:
-                seed_sample(sample_seed(self._seed, epoch, draw), self._own or ())
+                seed_sample(sample_seed(self._seed, epoch, draw), self._seeders or ())
             batch.append(next(samples))
         return batch
 
@@ -85,11 +85,11 @@ _first_draws: dict[str, tuple[Any, ...]] = {}
 
 def _reset_generators() -> tuple[Any, ...]:
     """Reset all generators to a known state, and return what `_draw` gives if nothing else uses them first."""
-    seed_sample(_KNOWN)
+    seed_sample(_PROBE_SEED)
     libraries = "with numpy" if "numpy" in sys.modules else "without numpy"
     if libraries not in _first_draws:
         _first_draws[libraries] = _draw()
-        seed_sample(_KNOWN)
+        seed_sample(_PROBE_SEED)
     return _first_draws[libraries]
 
 

@@ -80,7 +80,7 @@ class FrozenTensors:
     reach the script: the shards are then saved with each checkpoint.
 
     An owned shard whose head is in the files begins in `_uncompared`. The comparing thread moves it to `_read_back` if
-    all of it is equal, and otherwise to `_unfiled`, where the shards without a match begin. `step_done` writes those to
+    all of it is equal, and else to `_not_in_files`, where shards without a match begin. `step_done` writes those to
     the store. A shard in `_changed` was modified before it could be stored, so every checkpoint has to hold it.
     """
 
@@ -111,11 +111,11 @@ class FrozenTensors:
         self._replicated: set[str] = set()
         """The shards that other ranks hold too."""
         self._uncompared: set[str] = set()
-        self._unfiled: set[str] = set()
+        self._not_in_files: set[str] = set()
         """The owned shards that the files lack. The comparing thread adds to it."""
         self._read_back: set[str] = set()
         """The owned shards that the comparing thread has found in the files."""
-        self._in_files: set[str] | None = None
+        self._omittable_in_memory: set[str] | None = None
         """What a snapshot may omit, of all this rank's shards. None until every rank has ended its comparison."""
         self._changed: set[FrozenShard] = set()
 
@@ -146,14 +146,14 @@ class FrozenTensors:
         self._owned = {shards[index].key: began[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
         as_set_up = {key for key, shard in began.items() if self._set_up.get(key) == shard}
-        self._unfiled = set(self._owned)
+        self._not_in_files = set(self._owned)
         try:
             self._search_files([shard for shard in shards if shard.key in as_set_up])
         except Exception as error:  # the other ranks are waiting
             self._warn(
                 f"the base model's files could not be compared with its weights: {type(error).__name__}: {error}"
             )
-            self._unfiled = set(self._owned)
+            self._not_in_files = set(self._owned)
         if from_scratch and not self.files.paths:
             self._may_be_rebuilt = as_set_up
 
@@ -207,24 +207,26 @@ class FrozenTensors:
 
     def is_settled(self) -> bool:
         """Return whether the ranks know what a snapshot may omit. Collective until they do."""
-        if self._in_files is not None:
+        if self._omittable_in_memory is not None:
             return True
         if self._consensus.on_any_rank(self._comparing.busy):
             return False
-        self._in_files = set()
+        self._omittable_in_memory = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
             needed = self._owned.keys() - self._read_back
             needs_of_ranks = self._consensus.distinct(sorted(needed & self._replicated))
-            self._in_files = self._began.keys() - needed - {key for keys, _ in needs_of_ranks for key in keys}
+            self._omittable_in_memory = (
+                self._began.keys() - needed - {key for keys, _ in needs_of_ranks for key in keys}
+            )
         return True
 
     def omitted_in_memory(self, shards: Mapping[int, Shard]) -> dict[int, str]:
         """Return the content ids of those `shards` that a snapshot need not hold. There are none until `is_settled`."""
-        if self._in_files is None:
+        if self._omittable_in_memory is None:
             return {}
-        chosen = {index: shard for index, shard in shards.items() if shard.key in self._in_files}
+        chosen = {index: shard for index, shard in shards.items() if shard.key in self._omittable_in_memory}
         omitted = self._unchanged(chosen)
-        self._in_files -= {shard.key for index, shard in chosen.items() if index not in omitted}
+        self._omittable_in_memory -= {shard.key for index, shard in chosen.items() if index not in omitted}
         return omitted
 
     def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
@@ -241,8 +243,8 @@ class FrozenTensors:
 
     def note(self) -> FrozenNote:
         """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it."""
-        unsure = set(self._uncompared)  # first, because the comparison moves keys from here to the unfiled ones
-        unsure |= self._unfiled
+        unsure = set(self._uncompared)  # first, because the comparison moves keys from here to `_not_in_files`
+        unsure |= self._not_in_files
         in_files = [shard.content_id for key, shard in self._owned.items() if key not in unsure]
         return {"names": self._names, "found": in_files, "files": self._stamps}
 
@@ -311,9 +313,9 @@ class FrozenTensors:
         for shard in as_set_up:
             component = shard.name.removeprefix("custom/").partition("/")[0]
             if component in quantized and _is_packed(shard, parameters):
-                self._unfiled.discard(shard.key)
-        likely = {key for key in self._unfiled if self.files.may_have(self._owned[key])}
-        self._unfiled -= likely
+                self._not_in_files.discard(shard.key)
+        likely = {key for key in self._not_in_files if self.files.may_have(self._owned[key])}
+        self._not_in_files -= likely
         self._uncompared = likely
         largest_first = sorted(likely, key=lambda key: -self._owned[key].bytes)  # embeddings are changed most often
         if likely:
@@ -331,7 +333,7 @@ class FrozenTensors:
             if is_equal:
                 self._read_back.add(key)
             else:
-                self._unfiled.add(key)
+                self._not_in_files.add(key)
             self._uncompared.discard(key)
 
     def _open_store(self) -> None:
@@ -340,7 +342,7 @@ class FrozenTensors:
             return
         self._writer = FrozenWriter(self._store, self._consensus.rank)
         earlier = StoredShards(self._store, self._consensus.rank)
-        for key in list(self._unfiled):
+        for key in list(self._not_in_files):
             if (path := earlier.locate(self._owned[key])) is not None:
                 self._writer.stored[self._owned[key].content_id] = path
 
@@ -358,7 +360,7 @@ class FrozenTensors:
     def _unstored(self) -> set[str]:
         """The owned shards that are unchanged as far as is known, and neither in the files nor in the store."""
         stored = self._writer.stored if self._writer is not None else {}
-        shards = {key: self._owned[key] for key in list(self._unfiled)}
+        shards = {key: self._owned[key] for key in list(self._not_in_files)}
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
 
     def _live(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:

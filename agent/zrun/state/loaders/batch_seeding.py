@@ -58,30 +58,30 @@ class BatchSeeder:
         finally:
             self._skip = 0
 
-    def begin_pass(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
+    def begin_pass(self, original: Callable[..., None], iterator: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`, and `_reset` for persistent workers: note the batches to skip before any is prefetched."""
-        original(batches, *args, **kwargs)
-        if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
-            self._to_skip[batches] = self._skip
+        original(iterator, *args, **kwargs)
+        if self._skip and iterator._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
+            self._to_skip[iterator] = self._skip
             self.skips += 1
 
-    def prepare(self, batches: Any, record: PassRecord) -> None:
+    def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Have the first request of a pass skip the batches that were noted for it."""
-        record.skip = self._to_skip.pop(batches, 0)
+        record.skip = self._to_skip.pop(iterator, 0)
 
-    def request(self, batches: Any, _record: PassRecord, index: Any) -> Any:
+    def request(self, iterator: Any, _record: PassRecord, index: Any) -> Any:
         """Seed this process for the indices, or return a request that seeds the worker."""
         if self.seed is None:
             return index
-        stream = batches._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
-        in_process = isinstance(batches, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
-        key = batches._num_yielded if stream else index  # noqa: SLF001
+        stream = iterator._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
+        in_process = isinstance(iterator, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
+        key = iterator._num_yielded if stream else index  # noqa: SLF001
         seed = _derive_seed(self.seed, self.epoch, repr(key))
 
         if in_process:
             seed_sample(seed)
         elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
-            worker_pools.note_seeded(batches)
+            worker_pools.note_seeded(iterator)
             return SeededRequest(list(index), seed, own=False)  # it is pickled later, and a sampler may reuse it
         return index
 

@@ -64,7 +64,7 @@ class LoaderCursor:
         """What the loader's workers have reported, such as how long each was busy."""
 
         reads = dispatch.reads_per_batch(loader, base)
-        self._reads = 1 if reads is None else reads
+        self._reads_per_batch = 1 if reads is None else reads
         """Batches of `base` for each batch of the framework.
 
         Usually 1. Under Accelerate's dispatcher, rank 0 may read one for every rank, and the other ranks read 0.
@@ -99,7 +99,7 @@ class LoaderCursor:
         return _Batches(self, track, self._source.begin(iterate))
 
     def _begin_track(self, mark: Mark | None) -> Track:
-        self.track = Track(max(self._workers, 1), _LOOK_BACK * self._reads)
+        self.track = Track(max(self._workers, 1), _LOOK_BACK * self._reads_per_batch)
         self.track.obstacle = self._source.obstacle
         if mark is not None:
             self.track.position = mark.position
@@ -134,7 +134,7 @@ class LoaderCursor:
             self._account(track, began_at)
             digest = None if track.obstacle else _digest_of(batch, batches)
             self._source.after_read(track, batches, digest)
-            if self._padding.missing_rows and track.position < self._reads:
+            if self._padding.missing_rows and track.position < self._reads_per_batch:
                 self._padding.add(batch)
             track.count(digest)
         return batch
@@ -190,11 +190,15 @@ class LoaderCursor:
         if track is None or self._guard.disabled:
             return {"layout": self._layout(), "counters": self._changed_counters()}
 
-        if not track.position and self._reads:
+        if not track.position and self._reads_per_batch:
             with self._guard:
                 self._source.take_origin(track)
-        state = track.state_dict(unread * self._reads)
-        if self._reads and state["mark"] is not None and track.position <= (batches - 1) * self._reads:
+        state = track.state_dict(unread * self._reads_per_batch)
+        if (
+            self._reads_per_batch
+            and state["mark"] is not None
+            and track.position <= (batches - 1) * self._reads_per_batch
+        ):
             state |= {"mark": None, "obstacle": "a loader has begun again within the epoch"}
         return state | {
             "layout": self._layout(),
@@ -219,9 +223,9 @@ class LoaderCursor:
         """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
         if not self._source.obstacle:
             dispatch.set_epoch(self._loader)
-        if not self._reads:
+        if not self._reads_per_batch:
             return SeekOutcome(Quality.IDLE)
-        target = unread * self._reads
+        target = unread * self._reads_per_batch
         if self._source.obstacle or not saved.get("mark"):
             return SeekOutcome(Quality.FAILED, self._source.obstacle or saved.get("obstacle", ""))
         if saved["layout"] != self._layout() or saved["mark"]["position"] >= target:
@@ -235,12 +239,16 @@ class LoaderCursor:
             self.track.origin = saved["origin"] and Mark(**saved["origin"])
             if saved["ranks"] == current_rank().world_size:
                 self._padding = dispatch.Padding(packed=saved["padding"])
-                self._opened.substitutes = self._padding.as_round(self._reads)
+                self._opened.substitutes = self._padding.as_round(self._reads_per_batch)
         return outcome._replace(read_s=saved["read_s"])
 
     def rewind(self, saved: Mapping[str, Any], reading: Reading, reset: Callable[[], None]) -> None:
         """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch."""
-        if not (self._reads and saved.get("origin")) or saved["layout"] != self._layout() or self._source.obstacle:
+        if (
+            not (self._reads_per_batch and saved.get("origin"))
+            or saved["layout"] != self._layout()
+            or self._source.obstacle
+        ):
             return
         origin = Mark(**saved["origin"])
 

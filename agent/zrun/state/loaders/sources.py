@@ -81,10 +81,10 @@ class Source:
         """Return the iterator of a pass without a seek."""
         return iterate()
 
-    def before_read(self, track: Track, batches: Any) -> None:
+    def before_read(self, track: Track, iterator: Any) -> None:
         pass
 
-    def after_read(self, track: Track, batches: Any, digest: int | None) -> None:
+    def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:
         """Call before the track counts the batch."""
 
     def take_origin(self, track: Track) -> None:
@@ -129,8 +129,8 @@ class InProcess(Source):
         # Workers that had persisted would draw no seed from the rank's generator. A loader may start them late.
         self._has_stopped_workers = False
         with preserve_states():
-            batches = iterate()
-        return _first_read_isolated(batches)
+            iterator = iterate()
+        return _first_read_isolated(iterator)
 
     def _find_generators(self) -> None:
         if not getattr(self.loader, "num_workers", 0):
@@ -152,7 +152,7 @@ class InProcess(Source):
         if track.origin is None and (part := self._take().part) is not None:
             track.origin = Mark(0, [part])
 
-    def before_read(self, track: Track, batches: Any) -> None:  # noqa: ARG002
+    def before_read(self, track: Track, iterator: Any) -> None:  # noqa: ARG002
         self._taken = None
         if self._loaded_part is not None:
             self._find_generators()
@@ -163,7 +163,7 @@ class InProcess(Source):
         elif track.wants_mark():
             self._taken = self._take()
 
-    def after_read(self, track: Track, batches: Any, digest: int | None) -> None:  # noqa: ARG002
+    def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:  # noqa: ARG002
         if not track.position and track.origin is not None:
             track.origin.digest = digest
         if self._taken is None:
@@ -178,9 +178,9 @@ class InProcess(Source):
         self._before_seek = _Backup(self._owner)
         (self._loaded_part,) = mark.parts
         self._state.load(self._loaded_part)
-        batches = iterate()
+        iterator = iterate()
         self._state.loaded()
-        return batches
+        return iterator
 
     def undo(self) -> None:
         if self._before_seek is not None:
@@ -203,12 +203,12 @@ class InProcess(Source):
             stop_workers(self.loader)
 
 
-def _first_read_isolated(batches: Iterator[Any]) -> Iterator[Any]:
+def _first_read_isolated(iterator: Iterator[Any]) -> Iterator[Any]:
     """Yield the batches, and undo what the first read draws from the global generators."""
     with preserve_states():
-        first = list(islice(batches, 1))
+        first = list(islice(iterator, 1))
     yield from first
-    yield from batches
+    yield from iterator
 
 
 class _Backup:
@@ -256,20 +256,20 @@ class InWorkers(Source):
         """The parts that have arrived."""
         self._cost_s = 0.0
 
-    def before_read(self, track: Track, batches: Any) -> None:
+    def before_read(self, track: Track, iterator: Any) -> None:
         if not self._is_requested and track.wants_mark():
-            if (pool := self._follower.pool_of(batches)) is None:
+            if (pool := self._follower.pool_of(iterator)) is None:
                 track.give_up("the loader's workers were started before the training")
             else:
-                pool.request_stream_states(batches)
+                pool.request_stream_states(iterator)
                 self._is_requested = True
 
-    def after_read(self, track: Track, batches: Any, digest: int | None) -> None:
-        if not self._is_requested or (pool := self._follower.pool_of(batches)) is None:
+    def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:
+        if not self._is_requested or (pool := self._follower.pool_of(iterator)) is None:
             return
         pool.collect()
         # `_rcvd_idx` is the number of the next batch that torch will return.
-        taken = pool.stream_states.pop(batches._rcvd_idx - 1, None)
+        taken = pool.stream_states.pop(iterator._rcvd_idx - 1, None)
         if taken is None:
             self._complete(track)
         elif taken.part is None:

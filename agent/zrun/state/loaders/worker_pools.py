@@ -227,64 +227,64 @@ class Pool:
         if report.stream_state is not None:
             self.stream_states[report.number] = report.stream_state
 
-    def request_stream_states(self, batches: Any) -> None:
+    def request_stream_states(self, iterator: Any) -> None:
         """Have each worker take the state of its stream before the next batch that is requested of it."""
-        for queue, is_active in zip(batches._index_queues, batches._workers_status, strict=True):
+        for queue, is_active in zip(iterator._index_queues, iterator._workers_status, strict=True):
             if is_active:
                 queue.put(TakeState())
 
-    def before_request(self, batches: Any) -> None:
+    def before_request(self, iterator: Any) -> None:
         """Call before the iterator takes indices from its sampler."""
         self.collect()
-        if batches._task_info is self._tasks:
+        if iterator._task_info is self._tasks:
             return
 
         # A new pass. torch has waited until all workers had answered everything from the previous one.
         origin = None if self.current is None else self.mark(self._latest)
         self.current = PoolPass(self, origin, self._per_worker + _LOOK_BACK + 1)
-        self._tasks = batches._task_info
+        self._tasks = iterator._task_info
         self._unanswered.clear()
         self.stream_states.clear()
         if self.seeking is not None:
-            batches._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
+            iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
             self.seeking = None
         self._restored = None
         if self.followed.first is None and not self.followed.idle:
             self.followed.first = self.current
-            self._follow_plan(batches, self.current)
+            self._follow_plan(iterator, self.current)
 
-    def requested(self, batches: Any, indices: Any) -> None:
+    def requested(self, iterator: Any, indices: Any) -> None:
         """Call with the indices that the iterator is about to send."""
         request = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
         self._probe = [request]
         if not self.stream:
-            self._unanswered[batches._send_idx] = request
+            self._unanswered[iterator._send_idx] = request
 
-    def skipped(self, batches: Any, count: int) -> None:
+    def skipped(self, iterator: Any, count: int) -> None:
         """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
         assert self.current is not None
         self.current.skipped = count
         for _ in range(count % self.size):
-            next(batches._worker_queue_idx_cycle)
-        self._follow_plan(batches, self.current)
+            next(iterator._worker_queue_idx_cycle)
+        self._follow_plan(iterator, self.current)
 
-    def _follow_plan(self, batches: Any, current: PoolPass) -> None:
+    def _follow_plan(self, iterator: Any, current: PoolPass) -> None:
         """Send the workers their saved states, if the pass starts at the position to which those belong."""
         plan = self.followed.plan
         if plan is not None and plan[0] == current.skipped:
             self.followed.plan = None
-            self._send(batches, plan[1])
+            self._send(iterator, plan[1])
             current.start_from(plan[1])
 
-    def restore(self, batches: Any, mark: PoolMark) -> None:
+    def restore(self, iterator: Any, mark: PoolMark) -> None:
         """Make persistent workers begin their next pass from `mark`."""
-        self._send(batches, mark)
+        self._send(iterator, mark)
         self._restored = mark
 
-    def _send(self, batches: Any, mark: PoolMark) -> None:
+    def _send(self, iterator: Any, mark: PoolMark) -> None:
         drawn = frozenset(self.followed.drawn)
         self._probe = self._probe or mark.probe
-        for queue, states, pending in zip(batches._index_queues, mark.states, mark.pending, strict=True):
+        for queue, states, pending in zip(iterator._index_queues, mark.states, mark.pending, strict=True):
             queue.put(Restore(states or {}, drawn, mark.probe, pending))
 
 
@@ -320,8 +320,8 @@ class PoolFollower:
             self._loaders[loader] = Followed(type(loader.dataset).__name__)
         return self._loaders[loader]
 
-    def pool_of(self, batches: Any) -> Pool | None:
-        return None if batches is None or self.guard.disabled else self._pools.get(batches)
+    def pool_of(self, iterator: Any) -> Pool | None:
+        return None if iterator is None or self.guard.disabled else self._pools.get(iterator)
 
     def persistent(self) -> list[tuple[Any, Pool]]:
         """The loaders whose persistent workers are running."""
@@ -351,7 +351,7 @@ class PoolFollower:
         if mark is not None and (pool := self.pool_of(loader._iterator)) is not None:
             pool.restore(loader._iterator, mark)
 
-    def create(self, original: Callable[..., None], batches: Any, loader: Any, /, *args: Any, **kwargs: Any) -> None:
+    def create(self, original: Callable[..., None], iterator: Any, loader: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`: give torch a loader whose multiprocessing context starts reporting workers."""
         seen = loader
         with self.guard:
@@ -360,26 +360,26 @@ class PoolFollower:
             )
             if wanted and not self.guard.disabled:
                 pool = Pool(self.follow(loader), loader)
-                self._pools[batches] = pool
+                self._pools[iterator] = pool
                 context = loader.multiprocessing_context or torch.multiprocessing
-                process = functools.partial(self._process, context, batches, loader)
+                process = functools.partial(self._process, context, iterator, loader)
                 seen = _View(loader, multiprocessing_context=_View(context, Process=process))
                 if pool.followed.stream_parts is not None:
                     pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.stream_parts)
                     seen = _View(seen, worker_init_fn=pool.seeking)
-        original(batches, seen, *args, **kwargs)
+        original(iterator, seen, *args, **kwargs)
 
-    def _process(self, context: Any, batches: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
+    def _process(self, context: Any, iterator: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
         """Create a worker. The parameters of torch's loop change with its version, so arguments are told by value."""
         with self.guard:
-            if (pool := self.pool_of(batches)) is not None:
+            if (pool := self.pool_of(iterator)) is not None:
                 arguments = list(options["args"])
                 plan = pool.followed.plan
                 saved_seed = pool.followed.seed if plan is None else plan[1].seed
-                pool.seed = batches._base_seed if saved_seed is None else saved_seed
-                (seed_at,) = (index for index, argument in enumerate(arguments) if argument is batches._base_seed)
+                pool.seed = iterator._base_seed if saved_seed is None else saved_seed
+                (seed_at,) = (index for index, argument in enumerate(arguments) if argument is iterator._base_seed)
                 arguments[seed_at] = pool.seed
-                answers = batches._worker_result_queue
+                answers = iterator._worker_result_queue
                 (requests,) = (
                     argument for argument in arguments if type(argument) is type(answers) and argument is not answers
                 )
@@ -392,18 +392,18 @@ class PoolFollower:
                 options |= {"target": serve, "args": (setup, loop, arguments)}
         return context.Process(*args, **options)
 
-    def prepare(self, batches: Any, record: PassRecord) -> None:
+    def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Tell the iterator's pool that a request follows."""
-        if (pool := self._pools.get(batches)) is not None:
+        if (pool := self._pools.get(iterator)) is not None:
             record.is_empty = pool.followed.idle
-            pool.before_request(batches)
+            pool.before_request(iterator)
             if record.skip:
-                pool.skipped(batches, record.skip)
+                pool.skipped(iterator, record.skip)
 
-    def request(self, batches: Any, _record: PassRecord, indices: Any) -> Any:
+    def request(self, iterator: Any, _record: PassRecord, indices: Any) -> Any:
         """Tell the iterator's pool what is requested."""
-        if (pool := self._pools.get(batches)) is not None:
-            pool.requested(batches, indices)
+        if (pool := self._pools.get(iterator)) is not None:
+            pool.requested(iterator, indices)
         return indices
 
 
@@ -427,8 +427,8 @@ def get_follower() -> PoolFollower | None:
     return _follower
 
 
-def note_seeded(batches: Any) -> None:
+def note_seeded(iterator: Any) -> None:
     """Call when an iterator sends a seed along with its indices."""
     with _follower.guard:
-        if (pool := _follower.pool_of(batches)) is not None:
+        if (pool := _follower.pool_of(iterator)) is not None:
             pool.followed.seeded = True

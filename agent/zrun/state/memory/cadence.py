@@ -139,9 +139,9 @@ class MemoryCadence:
         self._gap_s = math.inf
         """The time between the newest two."""
 
-        self._free_s: float | None = None
+        self._uncharged_s: float | None = None
         """The time spent on snapshots that are not charged, such as the first. None until the first is complete."""
-        self._free_from_s: float | None = 0.0
+        self._uncharged_from_s: float | None = 0.0
         """While the cost of an uncharged snapshot is awaited, the time that was spent before it. Otherwise None."""
         self._has_charged = False
         """A snapshot after the first has been taken, so the measured cost predicts that of the next."""
@@ -187,14 +187,14 @@ class MemoryCadence:
         """Note when the training began, and what its first snapshot cost. `allows` does this too."""
         if self._began_s is None and step > self._resumed:
             self._began_s = measured.trained_s
-        if self._free_from_s is not None and measured.cost_s is not None:
-            self._free_s = (self._free_s or 0.0) + measured.spent_s - self._free_from_s
-            self._free_from_s = None
+        if self._uncharged_from_s is not None and measured.cost_s is not None:
+            self._uncharged_s = (self._uncharged_s or 0.0) + measured.spent_s - self._uncharged_from_s
+            self._uncharged_from_s = None
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
         """Whether there was no snapshot yet, and the next step would end more than `limit_s` after the first."""
-        if self._free_s is not None or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
+        if self._uncharged_s is not None or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
             return False
         return measured.trained_s + measured.step_s - self._began_s > limit_s
 
@@ -233,9 +233,9 @@ class MemoryCadence:
             self._gap_s = measured.trained_s - self._taken_s
         self._taken_step = step
         self._taken_s = measured.trained_s
-        self._has_charged = self._free_s is not None
+        self._has_charged = self._uncharged_s is not None
         if self._has_charged and measured.slot is SlotState.PINNING:
-            self._free_from_s = measured.spent_s
+            self._uncharged_from_s = measured.spent_s
 
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
@@ -281,6 +281,6 @@ class MemoryCadence:
 
     def _time_until(self, balance_s: float, measured: Measurements) -> float:
         """Return the training time until the account has this balance. It is negative if the account has more."""
-        charged_s = 0.0 if self._free_s is None else measured.spent_s - self._free_s
+        charged_s = 0.0 if self._uncharged_s is None else measured.spent_s - self._uncharged_s
         earned_s = _OPENING_S + _BUDGET * measured.trained_s
         return (balance_s + charged_s - earned_s) / _BUDGET

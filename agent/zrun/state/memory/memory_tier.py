@@ -353,7 +353,8 @@ class MemoryTier:
     def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
         cadence = self._cadence
         checkpoints = self._checkpoints
-        if measured.cost_s is not None:
+        is_previous_sealed = measured.cost_s is not None  # on every rank
+        if is_previous_sealed:
             self._snapshots.confirm()
         try:
             state = self._captured = checkpoints.capture(self._train_state, progress)
@@ -366,7 +367,7 @@ class MemoryTier:
         if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
-        if measured.cost_s is None:  # some rank may lack its slot, whose size only a capture shows
+        if not is_previous_sealed:  # some rank may lack its slot, whose size only a capture shows
             self._guard.wrap(lambda: self._prepare(state, omitted()))()
             slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
             if not cadence.allows(progress.step, replace(measured, slot=slot), occasion):

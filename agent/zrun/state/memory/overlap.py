@@ -17,7 +17,7 @@ from zrun.watch.guard import Guard
 
 _FEATURE: Final = "snapshot-overlap"
 _SAMPLES: Final = 9
-_MARKS: Final = 3
+_TIMED_EVENTS: Final = 3
 
 
 class SnapshotOverlap:
@@ -45,7 +45,7 @@ class SnapshotOverlap:
         self._stream: SideStream | None = None
         self._patches: Patches | None = None
         self._step_end: Any = None
-        self._marks: list[Any] = []
+        self._step_events: list[Any] = []
         """The ends of a snapshot's step and of the next two."""
         self._costs_s: deque[float] = deque(maxlen=_SAMPLES)
 
@@ -77,24 +77,24 @@ class SnapshotOverlap:
     def step_done(self, *, due: bool) -> None:
         """Mark the step's end on the device, if that is needed for timing. Call it before a snapshot that is `due`."""
         self._step_end = None
-        timing = 0 < len(self._marks) < _MARKS
+        timing = 0 < len(self._step_events) < _TIMED_EVENTS
         if self._stream is not None and (due or timing):
             self._step_end = self._guard.wrap(self._stream.mark)()
             if timing:
-                self._marks.append(self._step_end)
+                self._step_events.append(self._step_end)
 
     def begin_timing(self) -> None:
         """Start timing the next two steps. Call it only after a snapshot whose cost is typical."""
-        self._marks = [self._step_end]
+        self._step_events = [self._step_end]
 
     def cancel_timing(self) -> None:
-        self._marks = []
+        self._step_events = []
 
     def cost_s(self) -> float:
         """Return the typical delay of the step after a snapshot. Call once the device is idle."""
-        marks = self._marks
-        self._marks = []
-        if len(marks) == _MARKS and None not in marks:
+        marks = self._step_events
+        self._step_events = []
+        if len(marks) == _TIMED_EVENTS and None not in marks:
             with self._guard:
                 self._costs_s.append((marks[0].elapsed_time(marks[1]) - marks[1].elapsed_time(marks[2])) / 1000)
         return median(self._costs_s) if self._costs_s and self._stream is not None else 0.0

@@ -121,9 +121,9 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
 
 
 def _holders(ranks: list[int], kind: Any, places: Sequence[Any], index: int, unit: int) -> Iterator[Holder]:
-    dtype = kind[0]
-    shape = tuple(kind[1])
-    tag = kind[2]
+    """Yield each rank as a holder of the class `index`, whose `kind` is (dtype, whole shape, tag)."""
+    dtype, sizes, tag = kind
+    shape = tuple(sizes)
     for rank in ranks:
         offsets, local = places[rank][index]
         yield Holder(Piece(rank, tuple(offsets), tuple(local)), dtype, shape, tag, unit)
