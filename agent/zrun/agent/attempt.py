@@ -1,4 +1,8 @@
-"""The resources of one attempt on this node: heartbeat blocks, rank events, logs and the wake-up socket."""
+"""The resources of one attempt on this node: heartbeat blocks, rank events, logs and the wake-up socket.
+
+The ranks write their raw output, events and stacks to the *spool directory*, normally on node-local storage. The
+functions after the class convert and delete what finished attempts have left there.
+"""
 
 import asyncio
 import contextlib
@@ -54,6 +58,9 @@ class Attempt:
     writes to the wake-up socket, which calls `on_wake`. Stacks are sampled by at most one background task at a time.
 
     `world` counts the ranks on all nodes. Raises LaunchError if a heartbeat block or the socket cannot be opened.
+
+    `heartbeats` monitors the processes that run the script, and `watched` is normally the same monitor. If the script
+    starts a process group itself, as with mp.spawn, `watched` is that group's monitor instead.
     """
 
     def __init__(
@@ -126,7 +133,8 @@ class Attempt:
     def add_rank(self, group: int | None, rank: int, size: int, block_name: str | None) -> None:
         """Follow a rank that the script has started. Raises OSError or ValueError.
 
-        Without a group, it runs the whole script. Without a block of its own, it is the script.
+        `group` is the number of its process group, or None for a rank that runs the whole script, as Lightning's do.
+        `block_name` names its heartbeat block, or is None if the script itself joins the group.
         """
         shm_dir = self.paths.shm_dir
         if group is not None and group not in self.group_heartbeats:
@@ -280,10 +288,14 @@ class Attempt:
         self._on_wake()
 
 
+# --- the files of finished attempts
+
+
 def drain_leftover_output(
     here: AttemptPaths, newest: int | None, spec: JobSpec, warn: Callable[[str], None], redactor: Callable[[], Redactor]
 ) -> None:
     """Convert what an earlier agent left unprocessed, here or in the run directory, before attempt `newest`."""
+    # Without `local`, the paths lead to the spools in the run directory.
     for place in dict.fromkeys((replace(here, local=None), here)):
         for number, ranks in unread_attempts(place.spool_dir.parent, before=newest):
             paths = replace(place, attempt=number)

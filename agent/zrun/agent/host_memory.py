@@ -1,7 +1,15 @@
 """Measures a job's host memory on this node, and carries out what decisions/memory_budget.py decides.
 
-Ranks get their limits through the control blocks, and free what they have mapped themselves. The node's state machine
-starts and drops the standbys. Snapshot files that no rank has mapped are emptied here, on a thread: that takes seconds.
+zrun has four *uses* for memory. The budget limits each, and has it *given up*, or freed, when training needs the room:
+
+    use         what it is                                 measured by        freed by
+    SNAPSHOTS   the local ranks' snapshots                 the shim's files   the ranks, or this module
+    STAGING     the copy that a checkpoint is made from    the heartbeats     the ranks
+    STANDBYS    the standby processes                      /proc              the node's state machine
+    MIRRORS     copies of another node's snapshots         the shim's files   this module
+
+The ranks read their limits from their heartbeat blocks, and free what they have mapped themselves. Files that no rank
+has mapped are emptied here, on a thread, because that takes seconds.
 """
 
 import asyncio
@@ -26,8 +34,9 @@ from zrun.wire.report import Doing, HeldMemory
 
 READ_S: Final = 0.25
 _UPDATE_S: Final = 1.0
+"""While the ranks run, the uses are measured and the limits decided this often."""
 _MOVED_BYTES: Final = 64 << 20
-"""While the job runs, the uses are measured and the limits decided this often, or if the free memory has moved."""
+"""A change of the free memory by this much brings that update forward."""
 _RECENT_S: Final = 10.0
 """An OOM kill is seen seconds late, when zrun may have given up what it held."""
 _LIST_S: Final = 1.0
@@ -52,6 +61,7 @@ class HostMemory:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.zruns = ZrunMemory()
+        """zrun's own total, which the leak detector must not count as the job's."""
         self._warn = warn
         self._budget = MemoryBudget()
         self._limits = Limits()
@@ -66,6 +76,7 @@ class HostMemory:
         """The ranks that the script has started. Their snapshots count as this node's own between attempts too."""
 
         self._allocation = slurm_allocation()
+        """The bytes of memory that Slurm has granted, or 0."""
         self._processes: list[int] = []
         self._read_at = self._listed_at = self._updated_at = float("-inf")
         self._free = 0
@@ -112,6 +123,7 @@ class HostMemory:
             self._recent.append(self._held)
 
         if attempt is not None:
+            # `wanted` asks the ranks to free that memory. CONSOLIDATED is the room left for a save of the script.
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
             attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
@@ -124,6 +136,7 @@ class HostMemory:
         )
 
     def _watch_setup(self, state: NodeState) -> None:
+        """Record the ranks' memory before their first step, for which a restart will need room again."""
         for worker in state.record.living:
             heartbeat = worker.heartbeat
             if heartbeat is not None and not heartbeat.step and heartbeat.phase in (Phase.BOOT, Phase.SETUP):

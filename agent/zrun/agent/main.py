@@ -1,4 +1,11 @@
-"""The agent process: runs all jobs of one node, talks to the coordinator, and handles signals and shutdown."""
+"""The agent process: runs all jobs of one node, talks to the coordinator, and handles signals and shutdown.
+
+`run_agent` starts an AgentProcess, which installs the signal handlers and runs an Agent. This file also has the agent's
+configuration, its file for liveness probes and its logger.
+
+A coordinator is *embedded* if it was started for a single job. It then runs on that job's *first node*, and is lost
+with it. The agent's *launcher* is the process that has started it, for example over ssh.
+"""
 
 import asyncio
 import contextlib
@@ -175,6 +182,7 @@ class Agent:
         self._orders: dict[str, JobOrder] = {}
         self._lease_s = 3.0
         self._serial = 0
+        """The number of the latest report. `_order_serial` is that of the latest order that was applied."""
         self._order_serial = 0
         self._gpus = vitals.gpu_count()
         self._labels = config.labels
@@ -190,6 +198,7 @@ class Agent:
         self._hung_up = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
+        """Tracks the contact with the coordinator. Its `reach.quiet_s` is the time since the last one."""
         self._client.opened = lambda address: self._reachability.open(
             choose_address(address, networks(), env.snapshot())
         )
@@ -205,18 +214,22 @@ class Agent:
         self._alive = LivenessFile(config.alive_file)
 
         self._command = NodeCommand.from_env()
+        """Set if this node has joined through a torchrun-style command of its own, which waits for this agent."""
         self._patience_s = self._command.patience_s if self._command else math.inf
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
         self._shares_allocation = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
+        """Whether the Slurm job has other nodes."""
         self._own_env = env.without_own(env.snapshot()) if config.own_env else None
         self._referral = Referral(*config.refer) if config.refer else None
+        """Tells nodes that join through `--master-port` where the coordinator listens."""
 
         self._leaving_at: float | None = None
         self._term_at = 0.0
         self._alone = False
         """Whether the shutdown has given up waiting for the coordinator."""
         self._is_first_node_replaced = False
+        """Whether a new first node has taken over, with a coordinator that knows nothing of this agent's attempt."""
         self._link: asyncio.Task[None] | None = None
         self._exit_reason: str | None = None
         self._leaving_why = ""
@@ -331,7 +344,12 @@ class Agent:
             self.end("the coordinator and the other nodes were unreachable for too long")
 
     def _protect_snapshots(self, now: float) -> None:
-        """Tell each job whether the node may lose its allocation, and have a requeue wait for its snapshot."""
+        """Tell each job whether the node may lose its allocation, and have a requeue wait for its snapshot.
+
+        A requeue by Slurm loses all nodes' memory. So the agent keeps a file in the run directory, the *hold*, while a
+        snapshot is not on disk. Whoever wants to requeue announces that in the file. If the coordinator is silent too,
+        the agent then stops the ranks, so that their state can be written.
+        """
         quiet_s = self._reachability.reach.quiet_s
         is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
         is_quiet = quiet_s >= _QUIET_S
@@ -370,6 +388,7 @@ class Agent:
             job.shim.share_lease(lease)
 
     def _done(self) -> bool:
+        """Whether `run` may return: all jobs are idle, and the agent was ended or its shutdown is complete."""
         if self._idle_since is None:
             return False
         if self._exit_reason is not None:
@@ -640,6 +659,9 @@ def _stop_for_requeue(job: JobRunner) -> None:
         job.feed(e.GracefulShutdown(job.spec.preempt.grace_s, why))
 
 
+# --- the agent's log
+
+
 class LogRedactor:
     """A structlog processor that redacts the secrets of every job this agent has run."""
 
@@ -672,15 +694,20 @@ def create_logger(log_redactor: LogRedactor, output: BackgroundLogger | None = N
     return log
 
 
+# --- the process
+
+
 def run_agent(config: AgentConfig) -> int:
     """Run the agent until it shuts down and return the process's exit code."""
     return int(asyncio.run(AgentProcess(config).run()))
 
 
 class AgentProcess:
-    """Runs the node's agent, and one more for each launch of its job's command. All of them get the signals.
+    """Runs the node's Agent, and passes the process's signals to it.
 
-    A launch's agent has that launch's run directory, coordinator and log, as if it were a process of its own.
+    A job on one node may be a whole command, such as a shell script that calls torchrun. Each such launch becomes a job
+    too, and connects to this process as a *guest* instead of starting an agent process. `_serve` runs one more Agent
+    for it, with the launch's own run directory, coordinator and log. All agents get the signals.
     """
 
     def __init__(self, config: AgentConfig) -> None:

@@ -20,7 +20,12 @@ _OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_
 
 
 class NodeCommand:
-    """The files in that directory. The command writes its settings there, and the agent the job's exit code."""
+    """The files in that directory. The command writes its settings there, and the agent the job's exit code.
+
+    command.json   `write`, before the agent starts; the agent lays it over the job's spec with `apply`
+    replaced       `mark_replaced`, if the first node, which runs the coordinator, has been replaced
+    exit-code      `write_exit_code`, by the agent; the command calls `read_exit_code` afterwards
+    """
 
     def __init__(self, folder: Path) -> None:
         self._command = folder / "command.json"
@@ -49,7 +54,11 @@ class NodeCommand:
         )
 
     def is_for(self, config: JobConfig) -> bool:
-        """False if a replaced first node has begun another run, or continues this one in a new run directory."""
+        """Whether `config` is still the job that this node's command has joined.
+
+        It is not if a new first node has begun another run, or continues this run in a new run directory. The latter
+        shows in another count of `earlier_attempts` than the first config had.
+        """
         earlier = (config.spec.get("torchrun") or {}).get("earlier_attempts", 0)
         if self._earlier_attempts is None:
             self._earlier_attempts = earlier

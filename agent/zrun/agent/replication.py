@@ -1,4 +1,9 @@
-"""Replicates in-memory snapshots between the nodes of an attempt: serves the local ones and mirrors a neighbor's."""
+"""Replicates in-memory snapshots between the nodes of an attempt: serves the local ones and mirrors a neighbor's.
+
+A *mirror* is this node's copy of the snapshots of another node, its *source*. It lets the job resume from memory after
+the source is lost. Snapshots and mirrors are files in memory that the shim holds open, and are reached through its
+/proc/PID/fd.
+"""
 
 import time
 from collections.abc import Collection
@@ -29,6 +34,8 @@ class SnapshotReplicator:
 
     def poll(self, jobs: Collection[JobRunner]) -> None:
         """Update what is served and mirrored. Called on every iteration of the agent's loop."""
+        # What the server offers, by each attempt's secret key: the snapshots, the first node's checkpoints for nodes
+        # that lack its run directory, and the status of a process that is writing a snapshot to disk.
         folders: dict[str, str] = {}
         checkpoints: dict[str, Path] = {}
         writers: dict[str, Path] = {}
@@ -97,6 +104,7 @@ class JobMirrors:
             if reason := mirror.pace.missing(now):
                 missing = f"node {source.node} has no mirror on node {state.node} ({reason})"
 
+        # A mirror is of use only while the ranks still hold the same step, so their next snapshot waits for it.
         if job.attempt is not None:
             job.attempt.heartbeats.delay_snapshots(now + wait_s)
         if _shares_checkpoints(job):  # otherwise no mirror outlives the loss of the first node
@@ -123,6 +131,7 @@ class JobMirrors:
 
 
 def _shares_checkpoints(job: JobRunner) -> bool:
+    """Whether all nodes see checkpoint.dir. They do unless it lies in a run directory that they do not share."""
     if not env.get(env.UNSHARED_RUN_DIR):
         return True
     root = job.storage.folder.root

@@ -1,4 +1,10 @@
-"""Builds the JobReport for the coordinator from the node's state and the ranks' heartbeats."""
+"""Builds the JobReport for the coordinator from the node's state and the ranks' heartbeats.
+
+`build_job_report` mostly copies fields, which JobReport documents. `record.workers` are the processes that zrun has
+launched. `record.ranks` are the same, unless the script has started a process group whose ranks are reported instead.
+
+Reports normally go out once a second. `urgent_fields`, at the end, decides which changes cannot wait for that.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Any, Final
@@ -39,6 +45,7 @@ def build_job_report(
     rows = attempt.watched.rows(record.ranks, now) if attempt is not None else []
     waiting = attempt.watched.waiting(record.living_ranks, now) if attempt is not None else {}
     moved = {rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None}
+    # Each stalled rank's position in the collectives of its process groups.
     standings = attempt.watched.standings(record.ranks, now) if attempt is not None else {}
 
     return JobReport(
@@ -165,11 +172,15 @@ def _measured(workers: Collection[WorkerRecord]) -> dict[str, Any]:
 def _sharded_modules(
     state: NodeState, attempt: Attempt | None, standings: dict[int, list[GroupPosition]]
 ) -> dict[str, dict[str, str]]:
+    """Return the names of the FSDP modules at whose collectives the stalled ranks stand, by rank."""
     modules = {}
     for rank, worker in state.record.ranks.items():
         if attempt is not None and worker.sharded_modules and rank in standings:
             modules[str(rank)] = find_modules(standings[rank], attempt.watched.ring(rank), worker.sharded_modules)
     return modules
+
+
+# --- when to report at once
 
 
 def urgent_fields(state: NodeState) -> tuple[object, ...]:

@@ -17,6 +17,7 @@ ABORT_S: Final = 1.5
 def drive_abort(state: NodeState, ending: Ending | None) -> None:
     """Ask for the abort as soon as the order arrives, so that all nodes pause their scripts before any rank aborts."""
     record = state.record
+    # `keep` marks a kill after a fault, which another attempt may follow.
     after_fault = ending is not None and ending.how == End.KILL and ending.keep
     if after_fault and record.abort_until is None and not record.killing and _has_communicators(state):
         record.abort_until = state.now + ABORT_S

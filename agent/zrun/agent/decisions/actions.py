@@ -1,6 +1,9 @@
 """The actions that the node state machine returns and zrun.agent.job.runner executes.
 
 `why` is a readable reason. For actions that kill processes, it names the failure or request behind them.
+
+"Answered by" names the event of events.py that brings the outcome back. A rank's *control block* is the part of its
+heartbeat block to which the agent writes requests. A *spare* is an idle node that waits to replace a lost one.
 """
 
 from dataclasses import dataclass

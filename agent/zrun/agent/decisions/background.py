@@ -2,6 +2,9 @@
 
 A standby is a process that does a rank's imports in advance, so that a restart need not wait for them. Standbys start
 once training is under way or the node is a spare, and again after one is lost. They need room in the memory budget.
+
+A *spare* is an idle node that waits to replace a lost one. `state.standby_bytes` is the memory limit of one standby,
+and 0 turns standbys off.
 """
 
 from typing import Final
@@ -44,6 +47,7 @@ def drive_standbys(state: NodeState) -> None:
 
 def drive_hurry(state: NodeState, ending: Ending | None) -> None:
     """After a fault, training no longer needs the CPUs, so the standbys can import while the old ranks are ended."""
+    # `keep` marks a kill after a fault, which another attempt may follow.
     is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
     if is_after_fault and state.standbys_requested and not state.standbys_hurried:
         state.standbys_hurried = True

@@ -1,4 +1,8 @@
-"""The events that the node state machine handles. The current time is passed separately."""
+"""The events that the node state machine handles. The current time is passed separately.
+
+Every `unix` is the Unix time of the event. After a cleanup, `removed` describes the leaked resources that the shim has
+deleted, and `left` the processes and resources that it could not get rid of.
+"""
 
 from dataclasses import dataclass, field
 
@@ -185,7 +189,7 @@ class MembersRead:
 
 @dataclass(frozen=True, slots=True)
 class CommandSeen:
-    """A command that the script waits for is still running. It could signal the ranks of this group."""
+    """A subprocess that the script waits for is still running. It may be a `pkill` that ends this group's ranks."""
 
     group: int
     unix: float
@@ -227,6 +231,7 @@ class CollectEnded:
     calls: dict[int, str] = field(default_factory=dict)
     """The library function below each of `places`."""
     working: frozenset[int] = frozenset()
+    """The ranks that computed, moved data or printed just before their stacks were taken."""
 
 
 @dataclass(frozen=True, slots=True)

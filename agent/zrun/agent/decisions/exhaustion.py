@@ -2,6 +2,9 @@
 
 A rank that runs out of memory, files or /dev/shm fails at an arbitrary line, often with a misleading error. So
 `blame_growth` compares the error with the symptoms of each resource that was near its limit (growth.py).
+
+For example, a loader worker that has used up its open files makes the rank raise "received 0 items of ancdata". The
+failure then gets the limit and the leak that led to it, a `Growth`, and no longer names the batch as a suspect.
 """
 
 import re
@@ -37,11 +40,13 @@ class Shortages(TypedDict, total=False):
     """The fields of each Growth that was near its limit."""
     open_files_limit: int
     shm_bytes: int
+    """The size of /dev/shm."""
     workers_bytes: int
+    """The most host memory that the rank's loader workers have held."""
 
 
 def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
-    """Return the failure with the shortages that explain it, and then without blame on the data that was being read."""
+    """Add the shortages that explain the failure. If there is one, remove the blame on the data that was being read."""
     if (limit := shortages.get("open_files_limit")) and _lacks(Resource.OPEN_FILES, failure):
         failure = replace(_without_data(failure), open_files_limit=limit)
     if (size := shortages.get("shm_bytes")) and _has_filled_shm(failure, size):
@@ -59,6 +64,7 @@ def _without_data(failure: Failure) -> Failure:
 
 
 def _has_filled_shm(failure: Failure, size: int) -> bool:
+    """Whether a full /dev/shm of `size` bytes explains the failure. A bus error counts only if it is full or small."""
     text = _text_of(failure)
     if _is_shm_full(failure):
         return bool(re.search(_SYMPTOMS[Resource.SHM], text, re.IGNORECASE))

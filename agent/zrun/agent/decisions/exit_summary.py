@@ -40,5 +40,6 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
     if worker.error_report is None and worker.exit_code:
         return f"exited with code {worker.exit_code}, not ended by zrun"
 
+    # After a fault, `why` begins with the rank or ranks that the coordinator blames.
     is_root_cause = why.startswith((f"rank {worker.rank}:", "ranks "))
     return f"exited on its own; the attempt ended because of {why}" if over and why and not is_root_cause else ""

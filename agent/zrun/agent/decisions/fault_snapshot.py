@@ -1,7 +1,8 @@
 """Decides how long the kill after a fault waits for snapshots that are under way.
 
-A snapshot counts only once every rank has sealed it. So each rank is asked to answer as soon as it has none under way.
-Unresponsive ranks are not waited for.
+A snapshot is usable only if every rank has completed its part, so a kill in the middle would waste it. The agent
+therefore sends the ranks the request HOLD, which each answers as soon as it is not copying. The kill waits for the
+answers of all responsive ranks, for at most TIMEOUT_S.
 """
 
 from typing import Final
@@ -19,6 +20,7 @@ TIMEOUT_S: Final = 0.8
 def drive_snapshot(state: NodeState, ending: Ending | None) -> None:
     """Ask the ranks once per attempt, when it fails here or is stopped for a fault on another node."""
     record = state.record
+    # `keep` marks an ending after a fault, which another attempt may follow.
     failed = state.doing == Doing.FAILED or (ending is not None and ending.keep and state.doing == Doing.RUNNING)
     if not failed or record.snapshot_until is not None or record.killing:
         return
@@ -39,6 +41,7 @@ def is_pending(state: NodeState) -> bool:
 def snapshot_deadline(state: NodeState) -> float | None:
     """Return the deadline for pending snapshots, or None if none is pending."""
     record = state.record
+    # An agent that must exit (`leave`) or is partitioned (`cut_off`) kills its ranks without waiting.
     if record.snapshot_until is None or record.killing or state.leave or record.cut_off:
         return None
     if any(worker.may_be_copying and worker.is_responsive(state.now) for worker in record.living):

@@ -1,7 +1,17 @@
-"""Classifies ranks that end on their own: success, premature exit, or a process that lingers after its script.
+"""Decides what the end of a rank means for its attempt, and how long to wait for a rank that is about to end.
 
-Exit code 0 is premature if other ranks still need the rank. Avoiding false alarms matters more than speed here, because
-many scripts let rank 0 write files long after the others have exited.
+    what a rank does                          what follows                              timed by
+    exits with 0, like all the others         cleanup, and the state FINISHED
+    exits with 0 while others need it         a failure: the exit is *premature*        early_exit_deadlines
+    raises, and is slow to unwind its stack   a failure, although it is still alive     unwind_deadlines
+    ends its script, but *lingers* idle       a dump of its stacks, and then a kill     linger_at
+    still writes files after a fault          the kill waits for it                     cleanup_deadline
+
+The first half of this file computes these times. The second half has the `drive_*` functions, which the node's state
+machine calls after every event. Avoiding false alarms matters more than speed here, because many scripts let rank 0
+write files long after the others have exited.
+
+`exit_s` is the job's `watchdog.exit`: how long an idle process may outlive its script.
 """
 
 import math
@@ -26,6 +36,9 @@ SLACK_S: Final = 0.25
 """Peers notice an unannounced exit up to this long before the agent does."""
 
 
+# --- when each case is due
+
+
 def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[Failure]) -> bool:
     """Whether `left` exited with code 0 and another rank failed soon afterwards, or later from losing a peer.
 
@@ -34,6 +47,8 @@ def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[F
     at = left.left_unix
     if at is None or left.signalled_unix is not None or Flag.STOPPED_SAFE in left.flags or _all_steps_done(workers):
         return False
+    # `over_unix` is set if the rank has announced the end of its script itself, so that `at` is exact. Below, rank -1
+    # stands for the node, and an ECHO is an error that only reports a lost peer.
     slack = SLACK_S if left.over_unix is None else 0.0
     return any(
         failure.rank not in (-1, left.rank)
@@ -54,12 +69,14 @@ def _all_steps_done(workers: list[WorkerRecord]) -> bool:
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
     """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it."""
     assert ended.ended_at is not None
+    # The rank has called exec, so its heartbeat no longer tells how far it has come.
     if Flag.REPLACED in ended.flags:
         return math.inf
 
     heartbeats = [worker.heartbeat for worker in alive if worker.heartbeat is not None]
     waiting_since = [heartbeat.coll_entered_at for heartbeat in heartbeats if heartbeat.in_collective]
     others_are_exiting = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
+    # Ranks with STOPS_AT_STEP save together, so they need each other even outside the script's collectives.
     may_end_alone = Flag.STOPS_AT_STEP not in ended.flags or others_are_exiting or _all_steps_done([ended, *alive])
     waits_are_visible = all(Flag.RECORDER in worker.flags for worker in alive)
     if not waiting_since and may_end_alone and waits_are_visible:
@@ -142,6 +159,7 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     A rank that raised still has to run its exit handlers and finalizers. It may also be stuck there. A healthy rank may
     be in the middle of the script's own save, which it cannot finish once it waits for the other ranks.
     """
+    # `keep` marks a kill after a fault, which another attempt may follow.
     if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
         return None
 
@@ -167,8 +185,14 @@ def all_succeeded(state: NodeState) -> bool:
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
 
 
+# --- what the state machine does about it
+
+
 def drive_groups(state: NodeState) -> None:
-    """Decide whether a group of the script's own ranks has failed (spawned.py), and forget those that are over."""
+    """Judge the process groups that the script has started itself, as with mp.spawn, and forget those that are over.
+
+    A group's *casualties* are its ranks that have raised or were killed. spawned.py says when they make it fail.
+    """
     record = state.record
     for group in list(record.groups):
         group.has_successor = any(other.number > group.number and other.ended_at is None for other in record.groups)

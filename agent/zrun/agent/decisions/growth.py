@@ -3,6 +3,16 @@
 A leak ends a job hours after it began, with an error that does not point to it. monitor/growth.py therefore passes
 samples to a GrowthDetector, which warns in advance and names suspects after a failure. A resource's *room* is what is
 left of its limit, and a *holder* is a process, or a kind of process, that uses it.
+
+For example, a job has 80 GB of room at its first step, and leaks 10 GB an hour:
+
+    after   taken              what happens
+    2.7 h   1/3 of the room    from now on, an out-of-memory error is blamed on the leak (BLAME_SHARE)
+    4 h     1/2 of the room    a warning that 4 h are left, unless the job will end sooner (WARN_SHARE)
+
+trend.py does the fitting. A `Track` is the history of one amount, as parallel lists with an index for each *point* in
+time. A `Trend` is a window of steady growth between the points `first` and `last`. It began with `first_room`, has
+`taken` some of that, and is expected to take `to_come` more.
 """
 
 from bisect import bisect_left
@@ -36,6 +46,7 @@ _LEAST_COST: Final = 0.75
 _LEAST_STEPS: Final = 2
 """Each half of a window must have this many steps. Growth within one step or evaluation usually ends with it."""
 _STEPLESS_S: Final = 5.0
+"""For a rank that fails outside a step, growth of this duration is blamed even if it spans no steps."""
 _DYING_S: Final = 15.0
 """A failure may be reported this long after the tightest moment: a killed worker is noticed late."""
 
@@ -48,7 +59,11 @@ class Holder(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """One amount and its limit. It has a `holder` if the limit is per process, and `shares` if it is the node's."""
+    """The use of one resource, and its limit.
+
+    A limit per process, such as that on open files, has the `holder` to which it applies. A limit of the node, such as
+    its memory, has `shares` instead, which say how much each holder uses.
+    """
 
     resource: Resource
     used: int
@@ -169,6 +184,7 @@ class GrowthDetector:
         if not recent:
             return None
 
+        # Take the recent point with the least room, and then go back to where the growth first reached the limit.
         last = min(reversed(recent), key=track.room.__getitem__)
         room = track.room[last]
         final = track.used[last]

@@ -1,17 +1,26 @@
 """Decides how much host memory zrun may hold for a job on one node. Training always comes first.
 
-The pool is the memory that would be free if zrun held nothing. Each use gets a limit from what the more valuable uses
-leave of it:
+zrun has four *uses* for memory, which `Use` lists by their value. The *pool* is the memory that would be free if zrun
+held nothing, and the *reserve* must always stay free. Two thresholds apply to zrun's total, and each use gets what the
+more valuable uses leave of them:
 
-- A use may grow while zrun's total stays within two thirds of the pool, and leaves twice the reserve and room for one
-  save of the script. A rank cannot unpin memory while it waits in a barrier for another to gather the state.
-- It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
-  What cannot be freed soon, such as the copy that a save is writing, no longer counts as part of the pool.
+- zrun may allocate up to two thirds of the pool, if that leaves twice the reserve and room for one save of the script.
+  That room must be there in advance: a rank cannot unpin memory while it waits in a barrier for another rank to gather
+  the state.
+- zrun may keep up to nine tenths of the pool, if that leaves the reserve. The use that exceeds this is *given up*, or
+  freed, together with all less valuable uses.
+
+For example, with a pool of 300 GiB, a reserve of 8 GiB and a save of 100 GiB, zrun may allocate min(200, 300 - 16 -
+100) = 184 GiB. If it holds all of that, it frees nothing until training has shrunk the pool to 204 GiB.
+
+These are the exceptions:
+
 - Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
+- A use that was given up but does not shrink, such as the copy that a save is writing, is *stuck*. Its memory no longer
+  counts as part of the pool.
 - After the job has run out of host memory, everything is given up. A second failure would end the job, so the uses are
   not tried one by one.
-
-A use that is too small to matter beside the ranks is always allowed.
+- A use that is too small to matter beside the ranks is always allowed.
 
 Nodes that share a host each decide for an equal share of its free memory and of what must stay free. So their pools add
 up to the host's, although none of them knows what the others hold.
@@ -30,8 +39,10 @@ class Use(StrEnum):
 
     SNAPSHOTS = "snapshots"
     STAGING = "staging"
+    """The copy of the state from which a checkpoint is written in the background."""
     STANDBYS = "standbys"
     MIRRORS = "mirrors"
+    """Copies of another node's snapshots."""
 
 
 _OUTLIVE_RANKS: Final = frozenset({Use.SNAPSHOTS, Use.MIRRORS})
@@ -108,10 +119,12 @@ class MemoryBudget:
         pool = reading.free // reading.nodes + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
         lowest_pool = min(pool, self._short_pool) if now < self._short_until else pool
+        # How much more than now the ranks will need during the set-up after a restart.
         for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
 
         allowed: dict[Use, int] = {}
         given_up: list[Use] = []
+        # Once `why` is set, the current use and all later ones are given up.
         why = "the job has run out of host memory" if self.after_oom else ""
         kept = 0  # what the more valuable uses hold now
         planned = 0  # what they are expected to grow to

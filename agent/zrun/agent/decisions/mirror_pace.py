@@ -34,6 +34,10 @@ class MirrorPace:
 
     The next periodic snapshot waits for the end of the round. It does not wait for a mirror that has failed or is too
     slow, and `missing` then gives the reason. All times are monotonic.
+
+    A *sync* looks for a new snapshot on the neighbour, at `sync_at`. It calls `copy_began` if there is one, and ends
+    with `synced`, `failed`, `was_too_slow` or `lacked_memory`. Meanwhile the agent's loop calls `observe`, and passes
+    `wait_s` on to the ranks.
     """
 
     def __init__(self) -> None:

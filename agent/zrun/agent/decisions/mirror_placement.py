@@ -3,6 +3,8 @@
 A mirror is always on another host. The nodes form a ring in which those of a host are adjacent, and each mirror lies as
 many places ahead as the largest host has nodes. So each node holds one mirror, unless a host has more than half of the
 nodes. The other hosts' nodes then take its remaining mirrors in turn.
+
+For example, with nodes 0 and 1 on one host and 2 and 3 on another, the holders are {0: 2, 1: 3, 2: 0, 3: 1}.
 """
 
 from collections.abc import Sequence

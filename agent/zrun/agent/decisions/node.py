@@ -3,6 +3,14 @@
 `handle(event, now)` returns actions, and `deadline()` returns the next timeout. Like the rest of this package it is
 pure: it uses no clock, file, process or log. It is level-triggered: after each event it examines the whole state and
 does what is due, so lost or duplicated orders are harmless. Restart budgets and root causes belong to the coordinator.
+
+`state.doing` goes through these states in each attempt:
+
+    IDLE -> SETUP -> STARTING -> RUNNING -> FINISHED or FAILED -> STOPPING -> IDLE
+
+SETUP is skipped unless the job has setup commands to run, and a failure or an order to stop can cut the way short.
+`state.record` holds what belongs to the current attempt. An `Ending` says how to stop its ranks: by a save, SIGTERM or
+SIGKILL. To *collect* is to write an incident's diagnostics, such as stacks, which needs the ranks alive.
 """
 
 from dataclasses import asdict
@@ -75,6 +83,7 @@ class NodeMachine:
         return min(due) if due else None
 
     def _drive(self) -> None:
+        """Do what is due, in this order: judge the attempt, end it if that is wanted, and begin the next one."""
         state = self.state
         self._drive_collect()
         start.drive_lost(state)
@@ -90,6 +99,7 @@ class NodeMachine:
         if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
             state.collect_shortened = True
             state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
+        # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
         if ending is not None and (state.leave or state.record.cut_off or not self._delays_ending(ending)):
             stop.drive_ending(state, ending)
 
@@ -132,6 +142,7 @@ class NodeMachine:
             case e.SetupEnded(failure):
                 state.record.setup_running = False
                 state.record.setup_until = None
+                # After a failure, the next attempt must run the setup commands again.
                 state.setup = failure is not None
                 state.record.node_failure = failure if state.doing == Doing.SETUP else None
             case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
@@ -297,6 +308,7 @@ class NodeMachine:
                 state.term_seen = True
 
     def _signalled(self, ranks: list[int], unix: float) -> None:
+        """Record when zrun first signalled these ranks. What happens to them afterwards is not a cause of failure."""
         record = self.state.record
         for worker in (*map(record.worker, ranks), *record.living_children):  # a signal for the script reaches them
             if worker.signalled_unix is None:
@@ -312,6 +324,7 @@ class NodeMachine:
             if rank in event.places:
                 worker.call = event.calls.get(rank)
                 worker.working = rank in event.working
+        # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
         if incident == 0:
             state.record.linger_dump_done = True
         elif incident == state.collecting:
@@ -340,6 +353,7 @@ class NodeMachine:
     # -- due actions -----------------------------------------------------------------------------------------------
 
     def _drive_collect(self) -> None:
+        """Give up a collection that is out of time, and begin one for a newer incident that the order names."""
         state = self.state
         if state.collecting and state.now >= state.collect_until:
             self._collect_ended(e.CollectEnded(state.collecting))

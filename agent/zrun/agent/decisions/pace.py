@@ -23,12 +23,14 @@ def is_steady(state: NodeState) -> bool:
     record = state.record
     if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting or record.saving:
         return False
+    # `common` is set while the nodes negotiate a step at which to stop or save.
     if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):
         return False
     return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.ranks.values())
 
 
 def _is_training(worker: WorkerRecord, now: float) -> bool:
+    """Whether the rank is healthy, has no exception in flight (`candidate`), and is not late with its next step."""
     heartbeat = worker.heartbeat
     if heartbeat is None or not worker.alive or worker.candidate is not None or heartbeat.flags & _ENDING:
         return False
@@ -36,5 +38,8 @@ def _is_training(worker: WorkerRecord, now: float) -> bool:
 
 
 def has_ample_lease(quiet_s: float, lease_s: float) -> bool:
-    """Return whether the node need not watch closely for other evidence that renews its lease."""
+    """Return whether the node need not watch closely for other evidence that renews its lease.
+
+    `quiet_s` is the time since its last contact with the coordinator.
+    """
     return quiet_s + STEADY_POLL_S < _LEASE_SHARE * lease_s

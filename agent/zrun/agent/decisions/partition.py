@@ -3,6 +3,17 @@
 Training continues while the ranks complete collectives with all other nodes, or if all peers reply and none can reach
 the coordinator. Otherwise the node stops its workers before its lease expires. A stall of this process counts as at
 most half a second, so it cannot cause a timeout.
+
+With a lease of 60 s, counted from the last report that the coordinator has acknowledged:
+
+    0 s     IN_TOUCH
+    18 s    DOUBT: the agent pings its peers, the attempt's other nodes, once per tenth of a lease
+    36 s    if all peers share the outage, the lease stops running out
+    51 s    the decision:
+              COORDINATOR_AWAY   all peers reply, and none reaches the coordinator: training goes on
+              TRAINING           otherwise, if all ranks have shared a collective within 51 s: training goes on
+              CUT_OFF            otherwise: the node kills its ranks
+    60 s    the coordinator may replace the node
 """
 
 import math
@@ -51,7 +62,10 @@ class Assessment:
 
 @dataclass(slots=True)
 class _Peer:
+    """What a peer's replies have shown. All times are on the detector's `elapsed` clock."""
+
     answered: float
+    """When its latest reply arrived."""
     last_contact: float
     """The peer's last contact with the coordinator, as the peer reported it."""
     connected_since: float | None = None

@@ -1,6 +1,9 @@
 """Records what is known about a rank, and combines its exit status, error report and heartbeat into a Failure.
 
 The first cause wins: an error reported before zrun signalled the rank remains its failure, whatever killed it later.
+
+`WorkerRecord` is the record, and `failure_of` draws the conclusion. A `RankEvent` is a dict that the rank has written
+for its agent, such as an error report. The *watcher* is zrun's thread in the rank, which writes regular heartbeats.
 """
 
 from dataclasses import dataclass, field, replace
@@ -35,6 +38,7 @@ class PostMortem:
     where: str | None = None
     """The line of user code in that stack."""
     held_bytes: dict[str, int] | None = None
+    """The host memory that zrun itself held shortly before, by use."""
     shortages: Shortages = field(default_factory=Shortages)
 
 
@@ -114,9 +118,11 @@ class WorkerRecord:
     """When it had its state and could begin its first step."""
     restore_s: float | None = None
     finished_at: float | None = None
+    """When its heartbeat first showed that the script had ended with code 0."""
     raised_at: float | None = None
     """When its final error report arrived."""
     stopped_at: int | None = None
+    """The step, not a time, at which it has obeyed a stop request."""
     can_snapshot: bool = False
     """Whether the rank has memory for snapshots."""
     may_be_copying: bool = False
@@ -217,6 +223,7 @@ class WorkerRecord:
         self.candidate = event
 
     def record_snapshot_event(self, event: RankEvent) -> None:
+        """Apply HOLDS, "I take snapshots from now on", or HELD, "I have no snapshot under way"."""
         self.can_snapshot = True
         self.may_be_copying = event["kind"] == RankEventKind.HOLDS
 
@@ -228,6 +235,8 @@ class WorkerRecord:
         self.catching = False
 
 
+# --- from a record to a failure
+
 OOM_NAMES: Final = ("OutOfMemoryError", "MemoryError")
 LONGEST_LINE: Final = 4_000
 """Length limit for each of a failure's last lines. The log has the full text."""
@@ -237,6 +246,15 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
     """Return the rank's failure, or None if it is healthy or succeeded.
 
     With `job_failing`, an exception that is still in flight counts as a failure.
+
+    `why` is zrun's reason for ending the attempt, if it has one. The first case that applies decides:
+
+    1. The rank has saved for a stop, and its script's signal handler has taken over: no failure.
+    2. It has reported an error before zrun signalled it: that error.
+    3. It has exited with code 0 while others needed it: EARLY.
+    4. Its script had finished, but zrun killed it in the middle of a stalled save: HUNG.
+    5. It is alive, or its script had succeeded: no failure.
+    6. Otherwise, its exit status decides.
     """
     if Flag.HANDED_OVER in worker.flags:
         return None  # the state is saved, and a handler may end its rank in any way, also before the peers expect it
@@ -348,6 +366,7 @@ def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) 
 def _build_failure(
     worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
+    """Fill each field from the error report, which may be empty, or else from the heartbeat and the exit."""
     heartbeat = worker.heartbeat
     collective = None
     batch = None
@@ -422,7 +441,12 @@ def _build_failure(
 
 
 def _locate_device_error(failure: Failure, announcement: RankEvent | None) -> Failure:
-    """In a synchronized step, a device error belongs to that step, whether the rank has raised or was aborted."""
+    """Add the step and the data of a GPU error, if they are known for certain.
+
+    A GPU runs behind its host, so an error usually surfaces later than the step that caused it. In a *synchronized*
+    step the rank waits for its GPU, and announces the step's data beforehand. An error there belongs to that step,
+    whether the rank has raised or was aborted.
+    """
     if announcement is None or failure.code != ErrorCode.DEVICE_ERROR or failure.step != announcement.get("step"):
         return failure
     if failure.phase not in {Phase.FIRST_STEP.label, Phase.STEP.label}:

@@ -1,8 +1,17 @@
-"""Decides what becomes of the job's saved state on this node once its ranks have gone.
+"""Decides when to write the newest snapshot to disk, once the job's ranks on this node have gone.
 
-The coordinator hears of the newest snapshot while the node is idle, and may then ask for it to be written to disk.
-A node that may lose its allocation does not wait to be asked. A new attempt ends the write, and does not wait for it.
-After a success, the checkpoints that the ranks have marked as disposable are deleted.
+The snapshot outlives the ranks in the shim's memory, but not the job. To *persist* it, a separate process, the
+*writer*, turns it into a checkpoint. Normally:
+
+1. `track_snapshots` notes its step when the ranks have gone, and `held_snapshot` reports that to the coordinator.
+2. The coordinator asks for a write, by raising the request number `order.persist`.
+3. `drive_persist` copies the number to `state.persist_taken`, and starts the writer.
+4. `end_write` puts the result in `state.persisted`, with the same number, for the next report.
+
+A node that may lose its allocation does not wait for step 2. A new attempt cancels the write. Nothing is written once
+the agent must exit (`state.leave`) or the job is over (`state.released`).
+
+Separately, `drive_disposal` deletes the checkpoints that a job no longer needs after its success.
 """
 
 from msgspec.structs import replace
@@ -42,6 +51,7 @@ def drive_persist(state: NodeState) -> None:
     if state.order.persist > state.persist_taken:
         state.persist_taken = state.order.persist
         record.write_until = None
+        # A result with a step means that an earlier write has already produced the checkpoint.
         if record.write_result is not None and record.write_result.step:
             end_write(state, record.write_result)  # a second writer would find nothing to report
         elif not record.is_writing:
@@ -103,7 +113,10 @@ def is_persisting(state: NodeState) -> bool:
 
 
 def holds_requeue(state: NodeState) -> bool:
-    """Whether a requeue should wait, because this node writes a snapshot, or would after the loss of the first node."""
+    """Whether a requeue should wait, because this node writes a snapshot, or would after the loss of the first node.
+
+    A requeue by Slurm ends the allocation, and so loses the memory of all nodes.
+    """
     if state.leave or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
         return False
     return state.doing is not Doing.IDLE or state.record.is_writing or _is_write_untried(state)

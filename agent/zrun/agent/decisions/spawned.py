@@ -7,6 +7,10 @@ make a group fail:
 - a rank is killed during the training, and not by the script;
 - the script fails just after a rank has;
 - a rank has failed, the others wait for it, and the script only waits for them.
+
+A group's *members* are its ranks, and its *children* the members other than the script itself. A *command* is a
+subprocess of the script, as in `os.system("pkill -f worker")`. zrun sees the script's own `os.kill`, but not a
+command's signals, so a rank that is killed while a command runs may have been ended on purpose.
 """
 
 from dataclasses import dataclass, field
@@ -20,6 +24,7 @@ from zrun.core.ipc.heartbeat import Flag
 AFTERMATH_S: Final = 5.0
 """For this long after its end, a group stays in the reports, and can explain a failure of the script."""
 STRANDED_S: Final = 30.0
+"""How long the other ranks must wait for a failed one before the group fails."""
 _COMMAND_S: Final = 2.0
 """A command of the script that has run this recently may have been `kill`. Linux does not tell who sent a signal."""
 _STOPS_WITHIN_S: Final = 1.0
@@ -54,11 +59,13 @@ class SpawnedGroup:
     killed: set[int] = field(default_factory=set)
     """The ranks that have died of a signal that the script has not sent."""
     self_killed: set[int] = field(default_factory=set)
+    """The ranks that have sent a signal to themselves."""
     killed_during_command: set[int] = field(default_factory=set)
+    """The ranks that a command of the script may have killed."""
     paused_at: dict[int, float] = field(default_factory=dict)
-    """When the script paused each rank, until it lets that continue."""
+    """When the script paused each rank. The entry goes when the script lets the rank continue."""
     awaited_command_unix: float | None = None
-    """When the script started its last command, if it waits for that. Any other command counts only at its start."""
+    """When the script started its last command, or None unless it waits for that command's end."""
     commands_since_unix: float = 0.0
     commands_until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""
@@ -109,6 +116,7 @@ class SpawnedGroup:
         return self.ended_at is not None and now >= self.ended_at + AFTERMATH_S
 
     def apply_event(self, sender: WorkerRecord, note: RankEvent, now: float) -> None:
+        """Record an event of the script or of a rank. In SIGNAL_SENT, pid 0 stands for several processes."""
         is_member = self.members.get(sender.rank) is sender
         match note.get("kind"):
             case RankEventKind.LEFT_GROUP if is_member:
@@ -135,6 +143,7 @@ class SpawnedGroup:
         return [child.rank for child in self.children if pid in (0, child.pid)]
 
     def record_command(self, unix: float) -> None:
+        """Note that a command runs at this time, which extends the latest period of commands or begins a new one."""
         if unix >= self.commands_until_unix + _COMMAND_S:
             self.commands_since_unix = unix
         self.commands_until_unix = max(unix, self.commands_until_unix)
@@ -170,6 +179,7 @@ class SpawnedGroup:
             return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
         if self.includes_script or (self._holds_up_script and not self.has_successor):
             return False
+        # The script does not wait for this group. It hangs only if all ranks are still in it and one is blocked.
         is_held = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
         return len(active) < self.size or not is_held
 
@@ -186,6 +196,7 @@ class SpawnedGroup:
     # Faults
 
     def was_killed_in_training(self, child: WorkerRecord) -> bool:
+        """Whether a signal that the script did not intend has killed this rank while it trained in the group."""
         if not self.has_trained or child.rank not in self.killed - self.left or child.signal in _OWN_SIGNALS:
             return False
         if child.error_report is not None or child.rank in self.killed_during_command:

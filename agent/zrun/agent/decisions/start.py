@@ -2,6 +2,18 @@
 
 Node rank 0 hosts the rendezvous store and picks its port. Other nodes launch once they know the port and have verified
 that checkpoint.dir is shared, and relaunch if the port changes.
+
+The node's state machine calls `begin` once, and then `drive_start` after every event. That asks for the next of these
+actions, each once the previous one has been answered:
+
+1. StartSetup, unless the job's setup commands have already run here.
+2. AwaitGpuMemory, on a node with GPUs.
+3. CheckSharedDir, in an attempt of several nodes.
+4. StartTorchrun, which starts the ranks from torchrun or from standbys.
+
+If the port turns out to be in use, node rank 0 launches again on another port. The other nodes' torchrun may meanwhile
+fail on the old one. Such a failure is held back as `lost_launch` for NEW_PORT_S: `plan_changed` discards it if a new
+port arrives, and otherwise `drive_lost` reports it.
 """
 
 from typing import Final

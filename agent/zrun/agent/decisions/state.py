@@ -1,4 +1,8 @@
-"""The state of the node state machine: the job's NodeState, its legal transitions and the current AttemptRecord."""
+"""The state of the node state machine: the job's NodeState, its legal transitions and the current AttemptRecord.
+
+AttemptRecord comes first, and is replaced at each attempt. NodeState, at the end, holds it and lasts for the whole job.
+A `note` is an event that a rank has written for its agent, as a dict; core/ipc/events.py lists the keys of each kind.
+"""
 
 import math
 from dataclasses import dataclass, field, replace
@@ -40,6 +44,13 @@ class AttemptRecord:
 
     Each attempt begins with a new record. Its methods store what the ranks report, and the `drive_*` functions of this
     package note in it what they have already asked for.
+
+    `workers`, `ranks` and `accountable` are normally the same processes. They differ if the script starts a process
+    group itself, as with mp.spawn, whose ranks are called *members*:
+
+        workers       the script, which is what zrun has launched and signals
+        ranks         the members, whose progress is reported
+        accountable   the members if their group has failed, and otherwise the script
     """
 
     attempt: int = 0
@@ -75,6 +86,7 @@ class AttemptRecord:
     failed_at: float | None = None
 
     ending: Ending | None = None
+    """How the ranks are being stopped: by a save, SIGTERM or SIGKILL. They have until `ending_until` for it."""
     ending_since: float = 0.0
     ending_until: float = 0.0
     termed_at: float | None = None
@@ -85,17 +97,20 @@ class AttemptRecord:
     swept: bool = False
     """Whether that cleanup has finished."""
     linger_dump_requested: bool = False
+    """Whether stacks were requested of processes that stay alive after their script has finished."""
     linger_dump_done: bool = False
 
     ask: StopProposal | None = None
-    """The latest request that was written to the ranks' control blocks."""
+    """The latest request to stop or save. The ranks read it from the *control block* in their heartbeat block."""
     sequence: int = 0
+    """The number of that request, by which the ranks acknowledge it."""
     saving: bool = False
     common: CommonAnswer | None = None
     """This node's latest reply in the negotiation of a common step."""
     common_taken: int = 0
     """The sequence number of the proposal that is in the control blocks."""
     saved_at: int | None = None
+    """The step, not a time, of the latest requested save."""
 
     resumed_step: int | None = None
     resumed_from: str | None = None
@@ -103,12 +118,16 @@ class AttemptRecord:
     resume_verified: bool | None = None
     resume_agreed: set[str] = field(default_factory=set)
     skipped: list[dict[str, str]] = field(default_factory=list)
+    """The `path` and `reason` of each save that the resume has passed over."""
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
+    """The steps of the checkpoints that were deleted."""
     disposable: list[int] = field(default_factory=list)
+    """The steps of the checkpoints to delete if the job succeeds."""
     script_save: ScriptSave | None = None
     protection: Protection | None = None
+    """What saves the script's state, as the ranks have reported it."""
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLoss] = field(default_factory=list)
@@ -278,6 +297,7 @@ class AttemptRecord:
     def apply_rank_event(self, rank: int, note: RankEvent, now: float) -> None:
         """Apply a rank event. Unknown kinds are ignored for forward compatibility."""
         worker = self.worker(rank)
+        # A member's events arrive among the script's, with the member's pid as `sender`.
         if "sender" in note:
             worker = self.child(note["sender"]) or WorkerRecord(rank)  # its group may have expired
             rank = worker.rank
@@ -381,6 +401,7 @@ class AttemptRecord:
             self.bad_losses = [*self.bad_losses[:1], loss]
 
     def _take_course(self, course: LossCourse) -> None:
+        """Add to the latest bad loss what has become of the loss since."""
         if self.bad_losses:
             self.bad_losses = [*self.bad_losses[:-1], with_course(self.bad_losses[-1], course)]
 
@@ -397,6 +418,7 @@ class AttemptRecord:
             self.collective_timeout_s = min(seconds, self.collective_timeout_s or seconds)
 
     def _take_session(self, note: RankEvent) -> None:
+        """Record where the training has resumed, from the first rank that says so, and how long it is."""
         if self.resumed_step is None:
             self.resumed_step = int(note.get("resumed_step") or 0)
             self.resumed_from = note.get("checkpoint")
@@ -451,6 +473,8 @@ class AttemptRecord:
             self.saved_at = step if saved else self.saved_at
             self.saving = False
 
+
+# --- the state that lasts across attempts
 
 MIN_SETTLE_S: Final = 0.15
 """How long to wait after a failure: a rank's death is often seen after its peers' secondary errors."""
@@ -517,10 +541,12 @@ class NodeState:
         self.snapshot: MemoryCopy | None = None
         """The newest one that a local rank has taken in any attempt."""
         self.outlook = OutlookChanged()
+        """The signs that this node may soon lose its allocation."""
         self.persist_taken = 0
         self.persisted: Persisted | None = None
 
         self.term_seen = False
+        """Whether a preemption signal has reached the agent or a rank in this attempt."""
         self.left_behind: list[str] = []
         """What the last cleanup could not kill or remove."""
         self.removed: list[str] = []
@@ -532,6 +558,7 @@ class NodeState:
         self.released = False
 
         self.out: list[NodeAction] = []
+        """The actions that the current event has caused so far."""
         self._history: list[str] = []
 
     def transition(self, to: Doing) -> None:
@@ -573,7 +600,10 @@ class NodeState:
 
     @property
     def observing(self) -> bool:
-        """The job has no exit timeout, so as under torchrun it fails only when a process has exited with an error."""
+        """Whether the job runs under `--observe`, which the runner expresses as an infinite exit timeout.
+
+        As under torchrun, such a job fails only when a process has exited with an error.
+        """
         return self.exit_s == math.inf
 
     @property

@@ -1,8 +1,18 @@
-"""Decides how an attempt stops on this node: save at a common step, then SIGTERM, then SIGKILL.
+"""Decides how an attempt stops on this node, and carries out requested saves, which use the same negotiation.
 
-A script that zrun does not save for gets the signal that zrun got, in place of SIGTERM. For the others, the ranks give
-it to the script's handler after the save (watch/rank/sigterm.py), and then have the rest of the time to end.
-Stopping never relies on the ranks agreeing among themselves. Requested diagnostics are collected first.
+After every event, the node's state machine asks `wanted_ending` whether to stop. It then calls `drive_ending`, once any
+diagnostics are collected. An Ending begins at one of three stages, and moves to the next when its time is up:
+
+    End.SAVE   the ranks save and stop at a common step; skipped if one has failed or cannot save on request
+    End.TERM   the ranks get SIGTERM
+    End.KILL   the shim kills all of the job's processes
+
+The agent proposes the common step in each rank's *control block*, the part of the heartbeat block that carries
+requests. Stopping never relies on the ranks agreeing among themselves.
+
+If a signal has caused the stop, such as Slurm's SIGUSR1, the script still gets that signal. Ranks that zrun saves for
+pass it to the script's handler after the save (watch/rank/sigterm.py), set Flag.HANDED_OVER, and have the rest of the
+time to end. Other ranks get it in place of SIGTERM.
 """
 
 from typing import Final
@@ -34,7 +44,8 @@ def wanted_ending(state: NodeState) -> Ending | None:
     if state.doing == Doing.IDLE:
         return None
 
-    # The node's own reasons come before the coordinator's order.
+    # The node's own reasons come before the coordinator's order: the agent must exit (`leave`), is partitioned
+    # (`cut_off`), or is shutting down without a coordinator (`alone`).
     if state.leave:
         return Ending(End.KILL, 0.0, state.leave)
     if record.cut_off:
@@ -96,6 +107,7 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
         stop = drive_common if state.has_peers else drive_stop
         stop(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
+        # `hold_s` has let the ranks reach a save of the script's own that was due.
         _term(state, living, ending)
 
 
@@ -128,6 +140,7 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
 
     saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
     name = "TERM" if saves else ending.signal
+    # WARNED means that the scheduler's warning signal has already reached a rank directly.
     if name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
         # Their handler must not run twice. SIGCONT does nothing, but makes their exit count as caused by zrun.
         name = "CONT"
@@ -135,7 +148,7 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
 
 
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
-    """Advance the single-node protocol of zrun.decisions.stop_step."""
+    """On a single node, propose a step, and confirm it once all ranks have seen it, or raise it if one is past it."""
     record = state.record
     positions = [
         RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)

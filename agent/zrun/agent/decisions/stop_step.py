@@ -2,6 +2,17 @@
 
 The node reports the earliest feasible step, the coordinator picks one (decisions/job/common_step.py), and the node
 writes it to its ranks' control blocks.
+
+A control block is the part of a rank's heartbeat block that carries the agent's requests. For example:
+
+    the coordinator's proposal   this node
+    no step yet                  answers "103 at the earliest"
+    step 105                     writes 105, and agrees once all ranks have acknowledged it in time;
+                                 if a rank is already past it, answers with a later step instead
+    step 105, confirmed          writes the confirmation, on which the ranks act
+
+`record.ask` is what the control blocks hold, `record.common_taken` the number of the proposal behind it, and
+`record.common` the node's latest answer, which goes out with its reports.
 """
 
 import signal

@@ -2,6 +2,9 @@
 
 A job's use of memory is noisy, so a line through its samples would mislead. Instead, a window of time is split into
 equal parts, and the lowest sample of each part, its *floor*, must lie above that of the part before.
+
+For example, floors of 10, 12, 14 and 16 GB are steady growth, whatever the peaks between them. Floors of 10, 10, 16 and
+16 GB are one jump, and no trend. The *room* is what is left of the resource's limit.
 """
 
 import math
@@ -12,7 +15,7 @@ from typing import Final, NamedTuple
 
 _MERGE_EVERY: Final = 100
 _RESOLUTION: Final = 20
-"""Samples are merged as they age, until one point covers at most this fraction of its age."""
+"""Samples are merged as they age. A point then covers at most 1/_RESOLUTION of its age."""
 _WINDOW_RATIO: Final = 1.1
 """Each window that is tried is at least this much longer than the previous one."""
 _LEAST_PACE: Final = 0.4
@@ -83,6 +86,7 @@ class Track:
         bounds = self._split(began, ended, parts)
         before = min(self.used[bounds[0] : bounds[1]], default=0)
         after = min(self.used[bounds[-2] : bounds[-1]], default=0)
+        # The two floors are only `parts - 1` parts apart, so their difference is scaled to the whole window.
         return (after - before) * parts / (parts - 1)
 
     def _split(self, began: float, ended: float, parts: int) -> list[int]:
@@ -142,7 +146,10 @@ class Track:
 
 
 def _extrapolate(rises: list[int]) -> float:
-    """Sum the rises to come as a geometric series, which is how a cache with random hits fills."""
+    """Sum the rises to come as a geometric series, which is how a cache with random hits fills.
+
+    For example, rises of 8, 4, 2 and 1 have the ratio 1/2, and 1/2 + 1/4 + ... = 1 is still to come.
+    """
     half = len(rises) // 2
     ratio: float = (sum(rises[-half:]) / sum(rises[:half])) ** (1 / (len(rises) - half))
     return rises[-1] * ratio / (1 - ratio) if ratio < 1 else math.inf

@@ -14,7 +14,11 @@ _HOLD_S: Final = 60.0
 
 
 class ContainerMemory:
-    """Remembers a shortage for a minute. Each change is journaled, and a job's use may cross the line in every step."""
+    """Tells whether the container is near its memory limit.
+
+    A shortage is remembered for a minute. The job's use may cross the threshold in every step, and the coordinator
+    would journal each change.
+    """
 
     def __init__(self, read: Callable[[], Memory | None] = read_group_memory) -> None:
         self._read = read

@@ -48,7 +48,11 @@ def summarize(maps: bytes) -> Mappings:
 
 
 def inherited_share(pid: int, maps: bytes) -> float | None:
-    """Estimate the share of a process's anonymous pages that another process has too. None if the kernel won't say."""
+    """Estimate the share of a process's anonymous pages that another process has too. None if the kernel won't say.
+
+    It examines one window of pages at every multiple of `stride`, which gives at most about _WINDOWS windows. With 4
+    KiB pages, 100 GiB have 409,600 windows, of which every 1,025th is read.
+    """
     window = _WINDOW_PAGES * mmap.PAGESIZE
     ranges = [(int(start, 16), int(end, 16)) for start, end in _PRIVATE.findall(maps)]
     windows = sum(end - start for start, end in ranges) // window

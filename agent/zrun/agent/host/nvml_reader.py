@@ -96,6 +96,7 @@ class GpuReader:
         self._by_address: dict[int | None, int] = {}
         self._ecc_counts: dict[int, int] = {}
         self._errors: dict[int, tuple[float, str]] = {}
+        """For each GPU's latest error: until when it counts, and its text."""
         if self._events:
             self._listen_for_xids()
 
@@ -121,7 +122,7 @@ class GpuReader:
         return may_have_fault
 
     def read(self) -> list[list[Any]]:
-        """Return the fields of a `GpuReading` for each GPU."""
+        """Return [index, utilization from 0 to 1 or None, used bytes, total bytes, problem or ""] for each GPU."""
         return [self._read_gpu(index) for index in self._indices]
 
     def read_throttling(self) -> dict[int, str]:

@@ -63,6 +63,7 @@ class MemoryWatch:
         self._counts: dict[Path, int] = {}
         self._increments: dict[Path, list[_Increment]] = {}
         self._here = self._places(os.getpid())
+        """The agent's own cgroups, which stand in for those of a rank that died before its first sample."""
         self._sampled_at = self._scanned_at = unix
         self._innermost = cache(_innermost)
         self._update_counters(unix)
@@ -87,7 +88,11 @@ class MemoryWatch:
         return (signal == "SIGKILL" or code in _PROPAGATED_KILL_CODES) and self.killed(rank, at, time.time())
 
     def killed(self, rank: int, at: float, unix: float) -> bool:
-        """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill."""
+        """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill.
+
+        `unix` is the present time. A process frees its memory before its exit shows, so a rank of 20 GiB matches a rise
+        of the counter up to 2 + 20 / 2 = 12 s before `at`.
+        """
         self._rescan(unix)
         self._update_counters(unix)
         record = self._ranks.get(rank, _Rank())

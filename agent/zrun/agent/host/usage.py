@@ -2,6 +2,13 @@
 
 The samples go to the leak detector in decisions/growth.py. A rank's *family* is its process and the descendants of
 that, such as loader workers.
+
+A `Holder` is one part of a family: the rank's own process, its loader workers, or its other children. A `Reading` has a
+resource's use, its limit, and the *room* that is left. Host memory and /dev/shm get one reading for the node, with each
+holder's share. Open files, address space and mappings get one per holder, and GPU memory one per rank.
+
+zrun's own memory is no leak, and is subtracted: its snapshots, and the *staged* copy from which a checkpoint is
+written.
 """
 
 import os
@@ -59,6 +66,7 @@ class _Process:
     holder: Holder
     pid: int
     private: int
+    """Its resident anonymous memory, in bytes. `shared` is its resident shared memory."""
     shared: int
     address_space: int
     open_files: int
@@ -81,6 +89,7 @@ class UsageMeter:
     def __init__(self) -> None:
         self._probes: dict[int, _Probe] = {}
         self._allocation = slurm_allocation()
+        """The bytes of memory that Slurm has granted, or 0."""
         self._node_bytes = read_number(PROC / "meminfo", "MemTotal:") << 10
         self._max_mappings = int(read_or_empty(PROC / "sys/vm/max_map_count") or 0)
 
@@ -148,7 +157,7 @@ class UsageMeter:
         return Reading(Resource.HOST_MEMORY, used, room, limit, name, shares=shares)
 
     def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
-        """Yield the limits that apply to each process, for the one that is nearest to it."""
+        """Yield a reading for each limit per process, taken from the holder's process that is nearest to that limit."""
         nearest = _nearest_to_file_limit(group)
         room = nearest.open_files_limit - nearest.open_files
         yield Reading(Resource.OPEN_FILES, nearest.open_files, room, nearest.open_files_limit, "ulimit -n", holder)

@@ -1,8 +1,17 @@
-"""Takes in the ranks that the script starts itself, and follows those of its process groups.
+"""Takes in the ranks that the script starts itself, and reports their heartbeats and exits to the state machine.
 
-Each is announced by the event JOINED, gets a log and channels for its output, and stays the script's child. The shim
-reports its exit. A rank that runs the whole script, as Lightning's do, is then judged like one of torchrun's. Any other
-is judged as a member of a SpawnedGroup.
+Each announces itself with the event JOINED, gets a log and channels for its output, and stays the script's child. There
+are three kinds:
+
+    the process                                       its event lacks    it is judged
+    a child that runs the whole script (Lightning)    `rendezvous`       like one of torchrun's ranks
+    a child in a process group, as from mp.spawn      nothing            as a *member* of that group
+    the script itself, as rank 0 of such a group      `path`             as a member too
+
+`rendezvous` identifies the group, and `path` names the child's new heartbeat block.
+
+A script may end its members on purpose through a subprocess, as in `os.system("sleep 5; pkill -f worker")`. That is no
+fault, so `follow_commands` reports for how long such a subprocess, here called a *command*, runs.
 """
 
 import signal
@@ -45,6 +54,7 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
     if group is not None:
         job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script))
+    # The file tells the script's processes that a group is complete, so that they report the commands they start.
     if state.record.spawned is not None:
         with suppress(OSError):  # the shim reports a full disk
             spawned_group_path(attempt.paths.spool_dir).touch()
@@ -102,7 +112,11 @@ def follow_commands(job: Job) -> None:
 
 
 def _has_command(parent: int, ranks: set[int], age_s: float) -> bool:
-    """Whether a process of that age, to a second, runs below `parent`, apart from the ranks and their children."""
+    """Whether the command that began `age_s` ago still runs below `parent`, outside the ranks and their children.
+
+    The script reports a command just before it starts, when it has no pid yet. So any process that began within a
+    second of that report is taken for it.
+    """
     first_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - age_s) * procfs.TICKS_S - 2  # ticks are rounded down
     for pid in set(procfs.children(parent)) - ranks:
         stat = procfs.read_stat(pid)

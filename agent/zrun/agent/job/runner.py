@@ -61,6 +61,10 @@ class JobRunner(Job):
     coordinator should get a report at once.
 
     Raises msgspec.ValidationError for a job config of another version, and OSError if the run directory is unusable.
+
+    The agent calls `apply_order` for each order, `poll` in its loop, `report` for each report, and `close` at the end.
+    The base class, Job, holds the spec, the storage, the shim and the `attempt` with its open files. A job is *steady*
+    while its ranks train and nothing is asked of them, and is then polled less often.
     """
 
     def __init__(
@@ -132,6 +136,7 @@ class JobRunner(Job):
         self.feed(e.OrderReceived(order))
 
     def feed(self, event: e.NodeEvent) -> None:
+        """Pass an event to the machine, and execute its actions. Events that those actions feed wait in a queue."""
         self._events.append(event)
         if self._feeding:
             return
@@ -162,6 +167,7 @@ class JobRunner(Job):
             attempt.logs.poll()
             attempt.heartbeats.activity.store_port = state.record.port
             attempt.sample(state.record.living_ranks)
+            # The two differ if the script has started a process group, whose ranks are watched in its place.
             if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
                 attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
 
@@ -174,6 +180,7 @@ class JobRunner(Job):
 
         self._poll_memory()
         due = self.machine.deadline()
+        # For a moment after a failure, the state is not `settled`: it awaits the other ranks' errors.
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
 
@@ -373,6 +380,7 @@ class JobRunner(Job):
             self.log.warning("cannot store the final report", error=str(error))
 
     async def _collect(self, incident: int) -> None:
+        """Write an incident's diagnostics. Incident 0 stands for processes that linger after their script's end."""
         attempt = self.attempt
         state = self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"

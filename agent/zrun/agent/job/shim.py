@@ -1,4 +1,16 @@
-"""Starts a job's shim, and turns its messages into events of the state machine."""
+"""Starts a job's shim, and turns its messages into events of the state machine.
+
+Each message is a dict whose key "said" gives its kind (shim/messages.py). These are the less obvious kinds:
+
+    rank, rank-exited   the shim has found a rank's process, or seen it exit
+    exited              a process that the agent asked for has exited: torchrun, the snapshot's writer or setup
+    swept               a requested kill is complete; `left` is what could not be killed or removed
+    freed               a process that had survived SIGKILL has finally exited
+    ending              the shim kills the ranks unasked, because this agent has stalled for `stood_s`
+    still, lost         from the agent's own ShimClient: it has killed a silent shim, or the shim is gone
+
+A MEMBER is a rank of a process group that the script has started itself.
+"""
 
 import os
 import time
@@ -96,6 +108,8 @@ class ShimLink:
 
         self._kills += 1
         succeeded = bool(record.workers) and all(worker.exit_code == 0 for worker in record.workers.values())
+        # *Strays* are processes that the script has left running. Plain torchrun would let them live, so a job that
+        # stands in for it names them in a warning.
         job.shim.kill(self._kills, name_strays=succeeded and (job.spec.torchrun is not None or job.spec.observe))
 
     async def close(self) -> None:

@@ -1,4 +1,7 @@
-"""This node's directories for one job: its part of the run directory, and a private one on local storage."""
+"""This node's directories for one job: its part of the run directory, and a private one on local storage.
+
+JobStorage also keeps a file in the run directory that delays a Slurm requeue while a snapshot is only in memory.
+"""
 
 import contextlib
 import time
@@ -66,7 +69,10 @@ class JobStorage(RunStorage):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
     def put_output_back(self, attempt: int) -> None:
-        """Undo the rename of an output folder, once the ranks of `attempt` have gone. No other attempt may follow."""
+        """Restore an output folder that was renamed out of the script's way, once the ranks of `attempt` have gone.
+
+        This cannot be left to the next attempt, because there might be none. The ranks log such renames in a Ledger.
+        """
         self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
 
     def hold_requeue(self, now: float, interval_s: float) -> None:

@@ -68,7 +68,16 @@ def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> 
 
 
 def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: str, typed_env: Mapping[str, str]) -> str:
-    """Return the value of ZRUN_COMMAND."""
+    """Return the value of ZRUN_COMMAND.
+
+    It is a JSON object with these keys:
+
+        context      the CommandContext for the command's launches
+        is_program   the command runs once per node, or is a job file's `run` that is no Python script or module
+        is_typed     the user has typed the command after `zrun`, or it is a stage of such a command
+        variables    the user's own values of the variables that a launcher sets, if the command runs once per node
+        seeding      the variables that zrun, and not the user, sets to seed such a command
+    """
     context = replace(command_context(spec, folder.root.parent, typed_env), job=job, is_job_file=spec.torchrun is None)
     if context.is_job_file and plan.attempt > 1:
         context.options["resume"] = ""

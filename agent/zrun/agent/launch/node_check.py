@@ -46,6 +46,7 @@ async def run_check(
     if not check.port:
         report_port(port)
 
+    # The script's arguments are the store's address and port, rank, world size, GPU (-1 for none) and time limit.
     script = torchrun.find_rank_packages()["worker"] / "node_check.py"
     count = check.gpus or 1
     limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
@@ -93,6 +94,10 @@ def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, st
 async def _run_process(
     argv: list[str], variables: Mapping[str, str], workdir: str, timeout_s: float, on_reducing: Callable[[], None]
 ) -> CheckOutcome:
+    """Run one process, and return the last stage that it has printed, with its error unless that stage is "done".
+
+    It has STARTUP_S to reach the stage "compute", and `timeout_s` from there.
+    """
     stage: CheckStage = "startup"
     last_line = error_line = ""
     bytes_per_s = 0

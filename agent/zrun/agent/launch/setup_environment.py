@@ -2,6 +2,13 @@
 
 The shell writes its variables before and after the commands. Their difference is a SetupEnvironment, which the agent
 applies to the job's spec.
+
+For example, `setup: conda activate train` changes PATH and CONDA_PREFIX, and so selects another interpreter:
+
+1. `build_script` wraps the commands in a script that writes `env -0` to the files `before` and `after`. Two extra
+   variables, _PYTHON and _TORCHRUN, record where PATH finds these programs.
+2. The shim runs that script, and `take_changes` compares the files.
+3. `SetupEnvironment.apply` puts the changed variables and the new interpreter into the spec.
 """
 
 import contextlib

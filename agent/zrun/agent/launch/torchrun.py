@@ -1,4 +1,14 @@
-"""Prepares an attempt for launch: torchrun's command line, the environment, directories, heartbeat blocks and port."""
+"""Prepares an attempt for launch: torchrun's command line, the environment, directories, heartbeat blocks and port.
+
+For each attempt, job/launch.py calls `count_local_ranks`, `create_attempt_folder`, `create_heartbeats`, `store_port`
+and `environment`. `command` is needed only if the ranks do not start from standbys.
+
+The `spec` is the job, and the `plan` is the coordinator's order for this attempt on this node. There are three forms:
+
+    spec.torchrun is None   a job file, under `zrun launch`: the ranks get zrun's defaults
+    spec.torchrun is set    a torchrun-style command, with its options there: the ranks get what torchrun would set
+    spec.joins_tasks        the tasks of `srun`, which had no launcher: each rank keeps its task's variables
+"""
 
 import errno
 import hashlib
@@ -39,6 +49,8 @@ from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
+# --- line buffering for native programs (logs.line_buffered)
+
 _STDBUF_PATHS: Final = (
     "/usr/libexec/coreutils/libstdbuf.so",
     "/usr/lib/coreutils/libstdbuf.so",
@@ -72,6 +84,8 @@ def line_buffering_env(variables: Mapping[str, str]) -> dict[str, str]:
     preloaded = variables.get("LD_PRELOAD", "")
     return {"LD_PRELOAD": f"{preloaded}:{library}" if preloaded else library, "_STDBUF_O": "L", "_STDBUF_E": "L"}
 
+
+# --- the attempt's paths, devices, port and command line
 
 RANK_PACKAGES: Final = ("core", "formats", "watch", "restart", "state", "capture", "worker", "integrations", "convert")
 SHM: Final = vitals.SHM
@@ -126,6 +140,7 @@ class AttemptPaths:
 
     @property
     def mark(self) -> str:
+        """The value of ZRUN_MARK, by which the shim recognizes the job's processes."""
         return f"{self.job}/{self.attempt}/{self.boot}"
 
     @property
@@ -239,6 +254,9 @@ def command(
     ]
 
 
+# --- the ranks' variables and settings
+
+
 def environment(
     spec: JobSpec,
     plan: LaunchPlan,
@@ -282,7 +300,7 @@ def environment(
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
-    variables |= env.select((env.DRILL,))  # this agent was started for a drill
+    variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
@@ -305,6 +323,7 @@ def environment(
 
 
 def _describe_peers(plan: LaunchPlan) -> Peers:
+    """Tell the ranks where all nodes serve their snapshots, and which nodes, the *siblings*, share this host."""
     nodes = [(peer.address, peer.port) for peer in plan.peers]
     siblings = plan.siblings()
     sibling_ranks = []
@@ -347,6 +366,7 @@ def _torchrun_variables(form: Torchrun, plan: LaunchPlan, job: str) -> dict[str,
 
 
 def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
+    """Return the part of the spec and the plan that zrun's code in a rank needs."""
     keep = spec.checkpoint.keep
     checkpoint = spec.checkpoint
     return RankSettings(
@@ -397,6 +417,9 @@ def _memory_every(text: str) -> str:
     return str(steps) if steps else f"{seconds}s"
 
 
+# --- the attempt's files
+
+
 def create_attempt_folder(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths:
     """Create the attempt's part of the run directory, and return the paths to use.
 
@@ -427,6 +450,9 @@ def create_heartbeats(paths: AttemptPaths, ranks: list[int]) -> None:
             create_heartbeat(heartbeat_path(paths.shm_dir, rank), rank, paths.attempt, time.time())
     except OSError as error:
         raise LaunchError(f"{describe_error(error, paths.shm_dir)}: cannot create the attempt's files") from error
+
+
+# --- reading the ranks' stacks and torchrun's log
 
 
 def find_rank_packages() -> dict[str, Path]:

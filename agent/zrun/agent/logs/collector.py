@@ -1,4 +1,12 @@
-"""Collects an attempt's output on this node: two spools per rank, their last lines, and warnings to forward."""
+"""Collects an attempt's output on this node: two spools per rank, their last lines, and warnings to forward.
+
+A *spool* is a node-local file with one stream's raw output. Each rank's output takes this way:
+
+    rank-R.out, rank-R.err -> Spool, which makes JSON lines -> LogFile, in the run directory
+
+A DeferredLog in front of the LogFile keeps stalled storage from blocking the agent, and an OffsetFile tells a restarted
+agent where to continue. The ranks' metrics and records of batches are copied along with the output.
+"""
 
 import time
 from collections import deque
@@ -136,6 +144,7 @@ class AttemptLogs:
     def append_message(self, rank: int, text: str, level: str = "error") -> None:
         """Append a zrun message to an exited rank's log. It does not count among the rank's last lines."""
         self.drain([rank])
+        # Both spools write to the same log, so one of them is enough.
         for spool in self._spools.get(rank, [])[-1:]:
             self._guard(rank, spool, lambda spool: spool.append_message(text, level))
 

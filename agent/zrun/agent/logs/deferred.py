@@ -1,4 +1,8 @@
-"""A rank's log whose file calls cannot block the agent."""
+"""A rank's log whose file calls cannot block the agent.
+
+The log is on shared storage, which may stall. Its source, the *spool*, is a node-local file of raw output. The caller
+calls `open` before each `append`, and reads on in the spool only if neither raises.
+"""
 
 import contextlib
 from concurrent.futures import Future

@@ -3,6 +3,12 @@
 The bulk path rejects chunks with invalid UTF-8, a secret or a JSON line, and the caller falls back to single lines.
 Both paths give the same result. Below, `head` is the prefix of a JSON line up to its level, and a chunk ends with a
 newline and contains no SEPARATOR.
+
+The bulk path escapes a whole chunk as one JSON string, and then cuts it into lines. With | for SEPARATOR, the string
+"one|two" becomes:
+
+    {"ts":...,"level":"info","msg":"one"}
+    {"ts":...,"level":"info","msg":"two"}
 """
 
 import json

@@ -1,4 +1,8 @@
-"""Copies the values that the ranks report from their spools to the run directory, and summarizes them for charts."""
+"""Copies the values that the ranks report from their spools to the run directory, and summarizes them for charts.
+
+A *spool* is a node-local file to which a rank appends one line per record of values, such as a step's loss. All ranks'
+lines go to one file per node. The summaries go to the coordinator with the agent's reports, for the dashboard.
+"""
 
 import contextlib
 import math
@@ -61,6 +65,7 @@ class _RankSpool:
             return
         with contextlib.suppress(OSError):  # a later agent would repeat lines, which readers drop
             write_text(self._offset_file, str(offset))
+            # Free the disk space of the stored part, in units of HOLE bytes. A hole leaves all offsets valid.
             if offset // HOLE > before // HOLE:
                 with self._path.open("r+b") as file:
                     punch(file.fileno(), 0, offset // HOLE * HOLE)
@@ -141,7 +146,7 @@ class MetricLog:
                 spool.remove()
 
     def take_chart_data(self) -> ChartData:
-        """Return what was read since the last call."""
+        """Return the points that were read since the last call, each with its age in place of its time."""
         points = self._points.ordered()
         self._points = Points()
         now = time.time()
@@ -167,6 +172,7 @@ class MetricLog:
         return has_read
 
     def _is_stored(self, rank: int) -> bool:
+        """Whether this rank's new lines are still to be written to the node's file."""
         lowest = next(number for number, spool in self._spools.items() if spool.read)
         if rank == lowest or self._file_bytes < self._cap_bytes:
             return True
@@ -174,6 +180,7 @@ class MetricLog:
         return False
 
     def _summarize(self, record: Record) -> None:
+        """Add the record's numbers to the charts. The first MAX_CHARTS names get one, and the main loss always does."""
         values: dict[str, Summary] = {}
         for full_name, value in record.values.items():
             if (number := to_number(value)) is None:

@@ -2,6 +2,13 @@
 
 Plain text gets its level from keywords, singly or in bulk, and defaults to `info`. A JSON line uses its level and
 message fields, and the whole object is kept beside them.
+
+`parse_line`, at the end, handles one line of either kind. `levels_of` handles many plain lines at once:
+
+    [ERROR] no such file       error     WARN, WARNING, ERROR, CRITICAL and FATAL count as whole words
+    a.py:3: UserWarning: old   warning   "Warning: " counts anywhere
+    [rank1]: KeyError: 'a'     error     an exception counts at the start of a line
+    caught KeyError: 'a'       info
 """
 
 import json
@@ -91,6 +98,8 @@ def _number(text: str) -> float | str:
     return value if math.isfinite(value) else text
 
 
+# --- the levels of plain text
+
 ALERT_LEVELS: Final = frozenset({"warning", "error", "critical"})
 _WORDS: Final = {
     "WARN": (" WARNING ", " WARN "),
@@ -133,6 +142,7 @@ def level_of(text: str) -> str:
 
 def levels_of(data: bytes, text: str) -> str | list[str]:
     """Return one level for all lines of `text`, or one per line. `text` ends with a newline; `data` is its UTF-8."""
+    # Most output has no keyword. Its capital letters alone are a much shorter text in which to rule one out.
     capitals = data.translate(None, _DROPPED)
     keywords = [
         (keyword.decode(), level)

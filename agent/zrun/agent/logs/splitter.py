@@ -3,6 +3,13 @@
 The agent may read output long after it was printed. So the output carries *markers*, delimited by the byte 0x1e, which
 say to which step the following lines belong (formats/logs/marks.py). Plain text between them is encoded in bulk where
 possible, and the rest line by line.
+
+spool.py passes each *block* that it has read to `LineSplitter.convert`, which divides it into *stretches*:
+
+    stretch                            converted by
+    complete lines without a marker    _convert_lines, in chunks of about PIECE bytes
+    a line with a marker               _convert_line, which also takes over the marker's step and batch
+    an unfinished or overlong line     _convert_line, which keeps only the start of an overlong one
 """
 
 import json
@@ -25,6 +32,7 @@ PIECE: Final = 24_000
 SMALL_PIECE: Final = 4096
 """A rejected chunk is retried in pieces of this size, so that only the unusual part goes line by line."""
 _CLOCK_SET_BACK_S: Final = 5.0
+"""Timestamps never decrease, unless the system's clock has been set back by at least this much."""
 _CUT_BEGIN: Final = " [zrun: line cut here"
 _CUT_NOTE: Final = _CUT_BEGIN.encode() + b", after %d bytes]"
 
@@ -51,6 +59,7 @@ class ConvertedBlock:
     texts: list[str | list[str]] = field(default_factory=list)
     """All messages, as strings of newline-terminated lines or as lists."""
     newest: float = 0.0
+    """The Unix time of the latest line."""
 
     def last_texts(self) -> list[str]:
         """Return the last messages, oldest first."""
@@ -62,6 +71,7 @@ class ConvertedBlock:
         return last[-LAST_LINES:]
 
     def take(self, chunk: EncodedChunk) -> None:
+        """Append a chunk, and note its warnings and errors. `chunk.levels` is one level for all lines, or a list."""
         self.parts.append(chunk.lines)
         self.texts.append(chunk.text)
         if isinstance(chunk.levels, str) and chunk.levels not in ALERT_LEVELS:
@@ -196,6 +206,7 @@ class LineSplitter:
         ended = data.endswith(b"\n")
         line = data[:-1] if ended else data
         text, marks = strip_marks(line)
+        # A marker at the start applies to this line. One further on applies only to the following lines.
         if line.startswith(b"\x1e"):
             self.follow_marks(marks)
 

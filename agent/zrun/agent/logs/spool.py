@@ -2,6 +2,10 @@
 
 The shim writes these files, so no output is lost if a rank or the agent dies. Disk space is released as output is
 converted. Call `poll` frequently, and `drain` after the rank has exited.
+
+The raw output carries *markers*, which say to which step the following lines belong. LineSplitter follows them while it
+makes the JSON lines, and is `cutting` while it drops the rest of an overlong line. The *sink* is the rank's log, which
+has a size cap.
 """
 
 import ctypes
@@ -27,6 +31,7 @@ LONGEST_LINE: Final = 1 << 20
 BAR_S: Final = 1.0
 """Output without a newline for this long is treated as a progress bar and split at its last carriage return."""
 HOLE: Final = 1 << 20
+"""Converted output is freed in units of this size, by punching a hole in the file, which leaves all offsets valid."""
 _PUNCH: Final = 0x1 | 0x2  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -184,6 +189,7 @@ class Spool:
             self._left_out = 0
 
     def _skip_to_tail(self, size: int) -> None:
+        """Jump to the first line within the last quarter of the cap, and take its step from the markers before it."""
         assert self._file is not None
         tail_start = size - self._sink.cap // 4
         block = os.pread(self._file, CHUNK, tail_start)
@@ -207,6 +213,7 @@ class Spool:
         self._offsets.record_log(*self._sink.identity)
 
     def _advance(self, used: int) -> None:
+        """Move past `used` bytes. Free them only if the new offset is recorded, or a later agent would need them."""
         self._offset += used
         splitter = self._splitter
         recorded = self._offsets.advance(

@@ -1,4 +1,11 @@
-"""Writes a rank's JSON log and enforces its size cap by dropping the middle."""
+"""Writes a rank's JSON log and enforces its size cap by dropping the middle.
+
+With a cap of 120 MB, a log that reaches 80 MB is cut to its first 10 MB, a line that marks the *gap*, and its last 30
+MB. A later cut widens the same gap.
+
+The OffsetFile records the log's size after each append. A restarted agent cuts off anything beyond that size, because
+it will convert the same output again.
+"""
 
 import contextlib
 import errno

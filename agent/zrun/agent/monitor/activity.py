@@ -2,6 +2,8 @@
 
 A rank that downloads a file or waits for a child process completes no step, but does not hang. So heartbeats.py has
 this module compare the rank's files, connections and output from one sample to the next.
+
+`grown_files` serves the report instead: it tells which of the data files opened for appending were really written to.
 """
 
 import contextlib
@@ -82,7 +84,10 @@ class Activity:
 
 @functools.lru_cache(maxsize=16)
 def grown_files(_attempt: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
-    """Return the files that are now larger than these sizes. They are examined once per attempt, after its end."""
+    """Return the files that are now larger than these sizes. They are examined once per attempt, after its end.
+
+    `_attempt` is only a key for the cache.
+    """
     return [path for path, size in sizes if any(new_size > size for new_size, _ in _sizes([Path(path)]))]
 
 

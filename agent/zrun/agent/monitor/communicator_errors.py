@@ -16,6 +16,7 @@ class CommunicatorErrors:
     """Tracks the errors of one attempt's local ranks. `env` is the job file's; times are monotonic."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
+        # In these two modes, torch does not end the process after an error.
         self._script_handles_errors = env.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") in {"0", "2"}
         self._logged: dict[int, tuple[float, str]] = {}
 

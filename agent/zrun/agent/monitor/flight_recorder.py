@@ -1,6 +1,7 @@
 """Collects torch's flight recorder from each live rank, as JSON and as a table of which ranks are behind.
 
-Requests go through the control blocks; a rank with a blocked interpreter does not reply. Dumps that torch wrote itself
+The agent asks through each rank's heartbeat block, and the rank answers with a file in the node-local `spool_dir`.
+A rank with a blocked interpreter does not reply. Dumps that torch wrote itself
 on an NCCL timeout are pickles, which are copied but never loaded.
 """
 

@@ -1,4 +1,9 @@
-"""Samples what an attempt's ranks use, and turns the growth detector's results into findings and evidence."""
+"""Samples what an attempt's ranks use, and turns the growth detector's results into findings and evidence.
+
+The detector (decisions/growth.py) looks for leaks of memory, open files and /dev/shm. A leak that will reach its limit
+becomes a finding, and after a failure `shortages` says what was running out. `zruns` is the memory that zrun itself
+holds, which must not count as the job's.
+"""
 
 import math
 import threading

@@ -1,6 +1,16 @@
 """Observes an attempt's ranks through their heartbeat blocks and /proc, and builds the rows of the report.
 
 This needs no cooperation from a rank, so it also works when the rank is stopped or native code holds the GIL.
+
+A *row* is one rank's entry in the node's report. A rank without progress may still be at work, so its row has these
+signs:
+
+    cpu         the cores that the rank and its descendants use
+    IO_MOVING   they read or write as fast as a save or a load does
+    ACTIVE      they print, move some data, or have started a process during the stall (activity.py)
+    AT_WORK     the rank's stack is in a save, a compilation or the like (stack_activity.py)
+
+The *watcher* is zrun's thread in each rank, whose regular *beat* shows that Python can still run there.
 """
 
 import time
@@ -26,7 +36,7 @@ from zrun.decisions.stop_step import StopProposal
 from zrun.wire.report import Wait
 
 STOPPED_S: Final = 0.5
-"""How long a rank must be in state T, on the stall-tolerant clock, to count as stopped."""
+"""How long a rank must be in state T to count as stopped. The agent's own stalls do not count."""
 
 BLOCKED_S: Final = 1.0
 """The GIL counts as blocked after this long without a beat from the watcher thread, which runs every 50 ms."""
@@ -50,7 +60,7 @@ class _ProcessSample:
     """The latest sample of one rank's process."""
 
     state: str = "?"
-    """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped."""
+    """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
     cpu_s: float = 0.0
     io: int = 0
     reported_cpu_s: float = 0.0
@@ -130,6 +140,7 @@ class HeartbeatMonitor:
         return any(sample.state in ("T", "t") for sample in self._samples.values())
 
     def ring(self, rank: int) -> list[CollectiveRecord]:
+        """Return the rank's recent collectives, from the ring buffer in its heartbeat block."""
         return self._readers[rank].ring() if rank in self._readers else []
 
     def standings(self, workers: dict[int, WorkerRecord], now: float) -> dict[int, list[GroupPosition]]:
@@ -165,6 +176,8 @@ class HeartbeatMonitor:
                 waits[worker.rank] = how
         return waits
 
+    # --- requests to the ranks, in the part of each heartbeat block called its control block
+
     def request_flight_dump(self, rank: int) -> None:
         """Ask a rank to dump torch's flight recorder."""
         if rank in self._readers:
@@ -194,6 +207,8 @@ class HeartbeatMonitor:
         confirmed = ask.sequence if ask.confirmed else 0
         for reader in self._readers.values():
             reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, signal=ask.signal)
+
+    # --- process states and rows
 
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
@@ -304,7 +319,11 @@ class HeartbeatMonitor:
 def _device_positions(
     heartbeat: HeartbeatState, host: dict[int, GroupPosition], records: list[CollectiveRecord]
 ) -> dict[int, GroupPosition]:
-    """The device's position replaces the host's, except where only the host is blocked in a collective."""
+    """Return the GPU's position in each group for which it should replace the host's.
+
+    The host only enqueues a GPU's collectives, so the GPU's position is normally the true one. The host's stays if the
+    host is blocked in a collective of that group while the GPU has not stalled.
+    """
     if not heartbeat.device:
         return {}
 

@@ -1,4 +1,8 @@
-"""Has a rank record a profile, and turns its answer into the replies to `zrun profile`."""
+"""Has a rank record a profile, and turns its answer into the replies to `zrun profile`.
+
+The agent writes a request to the rank's heartbeat block. The rank answers in a JSON file in the node-local `spool_dir`,
+whose "state" is normally "recording" and then "done". A subprocess then copies the trace and summarizes it.
+"""
 
 import asyncio
 import contextlib
@@ -75,6 +79,7 @@ class Profiles:
         finally:
             self._busy.discard(rank)
             if is_alive():
+                # Request 0 withdraws the request.
                 self._ask(rank, 0)
             with contextlib.suppress(OSError):
                 trace.unlink()

@@ -15,7 +15,7 @@ FRESH_S: Final = 15.0
 """Older samples are ignored."""
 _SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
 _AWAITS_UNSEEN: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
-"""Only the main thread is known, as when storage has stalled the watcher, and it waits at exit for another one."""
+"""A dump of only the main thread, which waits at exit for another thread. That unseen thread may be saving."""
 _AT_WORK: Final = re.compile(
     _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
     r"|torch/_inductor/(async_compile|codecache|scheduler|graph|select_algorithm)\.py|triton/(compiler|runtime/build)"
@@ -58,7 +58,12 @@ class _Sample:
 
 
 class StackActivity:
-    """The latest stack samples of one attempt's local ranks. Times are monotonic."""
+    """The latest stack samples of one attempt's local ranks. Times are monotonic.
+
+    `record` stores the stacks that the agent has taken, and `due` says when to take them again. A sample holds only
+    while the rank stays at the same `place`, its counters of progress. For each report, `is_busy` judges the sample,
+    and `take_new` passes it on to the search for deliberate waits (waiting.py).
+    """
 
     def __init__(self) -> None:
         self._samples: dict[int, _Sample] = {}

@@ -1,6 +1,10 @@
 """Writes diagnostics before ranks are killed: stacks, process states and recent collectives.
 
 Collection has a time limit. py-spy reads the stack of a rank that is stopped or does not respond.
+
+`collect` writes all of an incident's files, and `take_stacks` only the stacks. `user_lines`, `library_calls` and
+`loader_lines` then pick from each stack the line that messages show. The *watcher* is zrun's thread in each rank, which
+writes regular heartbeats.
 """
 
 import asyncio
@@ -49,6 +53,7 @@ class DumpTarget:
     dump: Path
     """The file to which the rank appends its stacks on the dump signal."""
     ring: list[CollectiveRecord]
+    """Its recent collectives."""
     last_lines: list[str]
 
 
@@ -140,7 +145,13 @@ async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[
 
 
 async def stack_of(target: DumpTarget) -> str:
-    """Return the rank's own stack dump, falling back to py-spy and then to an empty string."""
+    """Return a live rank's stack from the first of these sources that gives one, or "".
+
+    1. py-spy, if native code holds the GIL.
+    2. The rank's own dump, which it appends to a file on a signal, unless it is stopped.
+    3. The traceback that it has reported, if it is exiting with an exception.
+    4. py-spy, or its error message.
+    """
     stat = procfs.read_stat(target.worker.pid)
     if stat is None or not stat.alive:
         return ""

@@ -42,9 +42,12 @@ class _Stall:
     """What is known about one stall of one rank."""
 
     place: object
+    """The rank's counters of progress. Once they change, this stall is over."""
     stack: str = ""
     found: Wait | None = None
+    """The reason that the latest stack has shown, if any."""
     switches: dict[int, int] = field(default_factory=dict)
+    """How often each process has gone to sleep so far, by pid."""
     woke_at: list[float] = field(default_factory=list)
 
 
@@ -91,10 +94,11 @@ class Waiting:
 
 
 def listens(family: Iterable[int], bound: Collection[int]) -> bool:
-    """Whether one of the processes serves connections.
+    """Whether one of the processes serves connections for the script.
 
-    gloo, NCCL and torch's store listen too, from native code. The first two let the kernel choose their ports, and a
-    store is its own client. So a socket counts if Python bound it, or else if neither is true of it.
+    A listening socket counts if Python code has bound it, so that its inode is in `bound`. One that native code has
+    bound counts too, unless it may be torch's own. gloo and NCCL listen on ports that the kernel chooses, NCCL also on
+    its RAS port, and torch's store on a port to which the same processes are connected.
     """
     held = {inode for pid in family for inode in sockets_of(pid)}
     for row in socket_table("unix"):
@@ -122,7 +126,14 @@ def reads_stdin(pid: int) -> bool:
 
 
 def sleeps_in_polling_loop(source: str, line: int) -> bool:
-    """Whether the line sleeps in a loop that checks a condition, and not just somewhere in a training loop."""
+    """Whether the line sleeps in a loop that checks a condition, and not just somewhere in a training loop.
+
+    These forms count:
+
+        if not ready(): sleep(5); continue     a `continue` follows the sleep
+        while not ready(): sleep(5)            directly in a loop with a condition, a `break` or a `return`
+        except OSError: sleep(5)               in an `except` or `else` within a `while` loop
+    """
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):

@@ -1,6 +1,10 @@
 """The agent's WebSocket client: sends reports, receives orders, and reconnects with jittered backoff.
 
 It retries indefinitely, because training does not need the coordinator.
+
+`Up` is any message to the coordinator, and `Down` any from it. An *embedded* coordinator serves one job, and publishes
+its address in the run directory. A standing one has a fixed address, or there are several, separated by commas, of
+which only the *leader* serves agents. `Credential`, at the end, supplies the token for each connection.
 """
 
 import asyncio
@@ -219,6 +223,7 @@ class CoordinatorClient:
             await asyncio.sleep(MIN_REPORT_GAP_S)
 
     async def _receive(self, socket: ClientConnection) -> None:
+        # An order may leave out a list of peers that this connection has already carried. `restore` puts it back.
         peer_lists = PeerLists()
         async for frame in socket:
             if isinstance(frame, bytes):
@@ -231,9 +236,9 @@ class CoordinatorClient:
                 self._on_message(peer_lists.restore(message) if isinstance(message, Order) else message)
 
     def _is_rejected(self, error: Exception) -> bool:
-        """Whether every coordinator has rejected a new agent.
+        """Whether to give up, because every coordinator has rejected this agent.
 
-        One that was once accepted may have ranks, and retries.
+        An agent that was accepted before never gives up, because it may have ranks running.
         """
         why = _refusal(error)
         if not why or self._was_accepted or not self.fixed_address:

@@ -1,6 +1,11 @@
 """Monitors contact with the coordinator and peers, and reports which jobs must stop because of a partition.
 
 The decision itself is in zrun.agent.decisions.partition.
+
+Its inputs are `quiet_s`, the time since the last contact with the coordinator, the replies of the *peers*, which are
+the attempt's other nodes, and the last *joint* collective, in which the ranks of all nodes took part. Under
+Lease.SHARED, the last two can keep the ranks running without a coordinator. Under Lease.STRICT they cannot, so the
+detector is given no peers.
 """
 
 import math
@@ -45,6 +50,7 @@ class Reachability:
         self.reach = PartitionDetector(time.monotonic())
         self.port = PeerPort(lambda: self.reach.quiet_s, self._answered)
         self.memory = SnapshotServer()
+        """Serves this node's snapshots. It is opened here, because it shares its port number with the pings."""
         self.address = ""
 
         self._lease_s = 3.0
@@ -108,7 +114,10 @@ class Reachability:
         return cut_off
 
     def _find_lost_saves(self, states: Sequence[NodeState]) -> dict[str, str]:
-        """Return the jobs that should spend the rest of the node's notice on writing their snapshot, with reasons."""
+        """On a node that is shutting down, return the jobs that can no longer save together, with reasons.
+
+        Their ranks are killed as in a partition, which leaves the remaining time for writing their snapshot to disk.
+        """
         if not self.reach.is_leaving:
             return {}
         with_snapshot = {state.job for state in states if has_snapshot(state)}

@@ -3,6 +3,8 @@
 In a torchrun command for several nodes, that port is all that the nodes know of each other, and the script expects
 torch's store on it. The coordinator therefore listens elsewhere. Between attempts, which is when nodes join, the first
 node's agent answers on the port with the referral that a standby coordinator gives.
+
+That referral is an HTTP 503 whose header names the coordinator's address.
 """
 
 import contextlib
@@ -56,9 +58,10 @@ class Referral:
 
 
 def _answer(client: socket.socket, port: int | None) -> bool:
-    """Return whether the client is done.
+    """Send the referral if the client's request has arrived, and return whether the client is done.
 
-    It is given the address that it reached, which forwarding may have changed, unless the ranks use another network.
+    The referral normally names the local address of this connection. If the user has chosen another network for the
+    ranks, it names this node's address on that network.
     """
     try:
         client.recv(1 << 16)  # closing with unread data would reset the connection

@@ -7,6 +7,13 @@ file. Under DDP, little remains.
 Each rank has two snapshot files, its *slots*, which it overwrites in turn. A slot holds the data, a header, and last a
 *seal*, the header's checksum, which marks it as complete. The source keeps training during a copy, so a mirror is
 sealed only if the original's seal is unchanged afterwards.
+
+One round is a *sync*. `Mirror.poll` starts it, and `sync_snapshots` does the work:
+
+1. List the newest snapshot of each of the source's ranks, through PeerMemory, the client of its snapshot server.
+2. Read the header of each snapshot that no local slot mirrors yet.
+3. Copy its data into the older of that rank's two local slots, which are files in the shim's memory.
+4. Check the original's seal again, and seal the mirror.
 """
 
 import asyncio
@@ -157,7 +164,11 @@ class _CopyLimits:
 
 @dataclass(frozen=True, slots=True)
 class _Original:
-    """A snapshot on the source node. `size` is the number of bytes before its header."""
+    """A snapshot on the source node. `size` is the number of bytes before its header.
+
+    In the header, "spans" lists the data's byte ranges as [start, end]. "elsewhere" has the indices of the spans that
+    another node holds too.
+    """
 
     copy: PeerSnapshot
     header: dict[str, Any]

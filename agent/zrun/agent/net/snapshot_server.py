@@ -2,6 +2,10 @@
 
 The protocol is defined in zrun.core.ipc.peer_snapshots. Data goes from the shim's files to the socket with sendfile.
 The files of the job's checkpoints are served in the same way, for nodes that do not share their directory.
+
+After an exchange of nonces, each message is authenticated with the attempt's key. A client can ask for the list of
+snapshots, for a file's size, or for a range of its bytes. Each rank has two snapshot files, its *slots*, which it
+overwrites in turn.
 """
 
 import asyncio
@@ -41,7 +45,7 @@ class SnapshotCatalog:
     folder: str
     checkpoints: Path | None = None
     writer_status: Path | None = None
-    """The status file of the node's snapshot writer, while that is running."""
+    """The status file of the process that writes this node's snapshot to disk, while that *writer* is running."""
     _known: dict[str, SealedSlot] = field(default_factory=dict)
     """The slots of the last listing by their seals, so that their headers are not parsed again."""
     _listing_lock: threading.Lock = field(default_factory=threading.Lock)

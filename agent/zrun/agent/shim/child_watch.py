@@ -1,6 +1,13 @@
 """Identifies the ranks among the shim's processes and reports each start and exit once.
 
 Exits are detected by pidfd, and the status is read from the zombie. Standard library only.
+
+    process                                its exit status comes from   message
+    torchrun, setup, a snapshot's writer   waitpid                      "exited"
+    a rank that was a standby              waitpid                      "rank-exited"
+    a child of torchrun or of the script   /proc/PID/stat               "rank-exited"
+
+A `Proc` is a pid with its start time, which tells the process from a later one with the same pid.
 """
 
 import os
@@ -116,8 +123,8 @@ class ChildWatch:
     def signal(self, ranks: list[int], number: int) -> None:
         """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too.
 
-        SIGTERM spares the children of a Python rank: its loader's workers would die while its handler saves.
-        So does Slurm's warning to a task.
+        Two signals go only to a Python rank itself: SIGTERM, and Slurm's warning to an srun task. They would otherwise
+        kill the loader's workers while the script's handler saves.
         """
         for watched in self._watched.values():
             if watched.name != MEMBER and watched.rank in ranks:
@@ -189,7 +196,10 @@ class ChildWatch:
         self.add_rank(rank, proc)
 
     def _check_exits(self, fds: Collection[int]) -> None:
-        """A rank's exit status is read from its zombie: torchrun will not reap it for an hour."""
+        """Report the exits of ranks that are not the shim's children, with the status that their zombies show.
+
+        zrun gives torchrun a monitor interval of an hour, so torchrun does not reap a rank first.
+        """
         ranks = [watched for watched in self._watched.values() if watched.rank is not None]
         for watched in ranks:
             if watched.pidfd is not None and watched.pidfd not in fds:

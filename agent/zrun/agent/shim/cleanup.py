@@ -62,8 +62,10 @@ class Leftovers:
         self._since = since
         self._seen = seen
         self._ours: dict[Key, str] = {}
+        """The claimed resources, each with its kind: SEGMENT or FOLDER."""
         self._before: set[Key | None] = set()
         self._examined: dict[Key, int] = {}
+        """How many scans have met each unclaimed path. Its owner is sought at the 1st, 2nd, 4th, 8th and so on."""
 
     def reset_baseline(self, now: float) -> None:
         """Take a baseline after cleanup: nothing that exists now belongs to the job."""

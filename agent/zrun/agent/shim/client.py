@@ -1,4 +1,9 @@
-"""The agent's client for a shim: starts it, sends requests and keepalives, and delivers its messages."""
+"""The agent's client for a shim: starts it, sends requests and keepalives, and delivers its messages.
+
+The two processes watch each other. Requests and messages are JSON lines on a socket pair (messages.py), and ShimClient
+kills a shim that falls silent there. In the other direction, KeepaliveThread writes bytes, the *beats*, to a pipe, and
+the shim kills the ranks if the agent falls silent.
+"""
 
 import asyncio
 import json
@@ -22,7 +27,7 @@ BEAT_S: Final = 0.5
 LOOP_STUCK_S: Final = 30.0
 """Keepalives stop if the event loop is blocked for this long."""
 SHIM_TIMEOUT_S: Final = MAX_PAUSE_S
-"""A shim that is silent for this long, on the stall-tolerant clock, is killed and replaced."""
+"""A shim that is silent for this long, not counting the agent's own stalls, is killed and replaced."""
 WATCH_S: Final = 0.25
 HANG_UP_S: Final = 2.0
 
@@ -252,6 +257,8 @@ class ShimClient:
                 if message["said"] == "hello":
                     self.pid = message["pid"]
                 self._on_message(message)
+                # The shim has killed the ranks because this agent had stalled for `stood_s`. It starts no rank until
+                # the agent acknowledges that by repeating the lease request.
                 if message["said"] == "ending" and message["stood_s"]:
                     self.lease(self._lease_s)  # requests from now on take the kill into account
         except (OSError, ValueError):

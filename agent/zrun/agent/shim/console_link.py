@@ -1,4 +1,8 @@
-"""The shim's connection to the console process (core/ipc/console.py). Standard library only."""
+"""The shim's connection to the console process (core/ipc/console.py). Standard library only.
+
+That process shows the ranks' output to the user. It greets the shim with the user's three standard streams, and with a
+`Channel` for each local rank's stdout and stderr, which says whether the rank gets a pipe or a terminal.
+"""
 
 import contextlib
 import json
@@ -57,7 +61,7 @@ class ConsoleLink:
         return link
 
     def channels(self, local_rank: int) -> list[Channel]:
-        """Return what a rank gets as stdout and stderr. One that was added gets the same as the last."""
+        """Return a rank's channels for stdout and stderr. A rank that the script adds gets those of the last rank."""
         if self._channels:
             return [Channel(name) for name in self._channels[min(local_rank, len(self._channels) - 1)]]
         return [Channel.PIPE, Channel.PIPE]

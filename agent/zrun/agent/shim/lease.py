@@ -3,6 +3,9 @@
 A running agent enforces the lease itself. From a stall until the agent has renewed the lease again, the shim renews it
 with the coordinator, and kills the ranks if that fails. A dead or partitioned node renews nothing, so it is still
 replaced after one lease.
+
+With a lease of 60 s, the shim takes over after 9 s without a message from the agent, and asks for a renewal every 12 s.
+It kills the ranks 54 s after the last granted request, or once the agent has been silent for 60 s.
 """
 
 import math

@@ -1,8 +1,11 @@
 """The lock that allows only one shim per job and node, and the inventory stored in it for a successor.
 
-The inventory holds what a new shim could not discover after a crash: agent incarnations whose marker processes may
-carry, cgroups, unmarked processes and the lock's holder. A holder that is stopped (SIGSTOP, a debugger) would never
-clean up or release the lock, and its agent is already dead, so the waiting shim kills it. Standard library only.
+After a crash, a new shim must find and kill what its predecessor has left. Most of the job's processes carry a
+*marker*, the variable ZRUN_MARK, which has the boot id of the agent that started them. So the inventory lists those
+ids, the job's cgroups, the processes without a marker, and the lock's holder.
+
+A new shim normally waits until the holder has cleaned up and exited. A holder that is stopped, by SIGSTOP or a
+debugger, never would, and its agent is already dead, so LockWaiter kills it. Standard library only.
 """
 
 import contextlib

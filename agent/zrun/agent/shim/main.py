@@ -93,6 +93,15 @@ class Shim:
     `run` takes the node's lock, kills what an earlier shim has left, and reports "ready". Each `_poll` then serves the
     agent's requests, reports exits, and checks that the agent is alive. However the loop ends, all of the job's
     processes are killed before the shim exits.
+
+    `control` is the socket for requests and messages, and `beats` the pipe for the agent's keepalives. If the agent
+
+    - closes either one, it is gone: the shim kills everything, and exits;
+    - is silent for `_lease_s`, or the node's lease runs out meanwhile, it has stalled: the shim kills the ranks. With
+      `_outlive`, it then keeps their snapshots for OUTLIVE_S, in case the agent comes back.
+
+    ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them, and OutputRelay copies the
+    ranks' output.
     """
 
     def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
@@ -120,7 +129,9 @@ class Shim:
         self._pulse = time.monotonic()
         self._lease_s = MAX_PAUSE_S
         self._renewer: LeaseRenewer | None = None
+        """Renews the node's lease with the coordinator while the agent stalls. None if the attempt has no lease."""
         self._agent_gone = ""
+        """Why the agent counts as gone, or "" while it does not."""
         self._stalled_s = 0.0
         self._outlive = False
         """Whether to stay, with the snapshots, after killing the ranks of a stalled agent."""
@@ -329,6 +340,7 @@ class Shim:
         self._send({"said": "output-problem", "problem": problem})
 
     def _admit(self, request: AdmitRequest) -> None:
+        """Watch a rank that the script has started, and create the file for which it waits before it goes on."""
         folder = Path(request["folder"])
         rank = request["rank"]
         pid = request["pid"]
@@ -362,6 +374,7 @@ class Shim:
         name = request["name"]
         self._uses_temp(request)
         try:
+            # Only torchrun's request has `ranks`, as [first, count].
             if ranks := request.get("ranks"):
                 self._memory.make(range(ranks[0], ranks[0] + ranks[1]))
             stdin = self._ranks_stdin if ranks else subprocess.DEVNULL
@@ -401,6 +414,7 @@ class Shim:
             self._process_tree.reaped(pid)
 
     def _send_after_output(self, message: ShimMessage) -> None:
+        """Report a start or an exit, after copying pending output, so that the agent finds the rank's last lines."""
         self._output.drain()
         if message["said"] == "exited" and message["pid"] in self._spawned:
             error = self._spawned.pop(message["pid"]).close()

@@ -2,6 +2,17 @@
 
 Requests go to the shim and are tagged by `do`; messages come from it and are tagged by `said`. Keep the keys stable:
 after an upgrade, an agent that is still running starts shims of the new version. Standard library only.
+
+A shim that serves one attempt under torchrun has this exchange:
+
+    do         said
+               "hello", then "ready" once the shim holds the node's lock
+    "relay"
+    "spawn"    "spawned", then "rank" for each rank, and later "rank-exited"
+    "kill"     "exited" for torchrun, then "swept"
+    "quit"     "over"
+
+An answer repeats the `id` of its request, so that the agent can ignore a late one.
 """
 
 from typing import Final, Literal, NotRequired, TypedDict
@@ -136,6 +147,9 @@ ShimRequest = (
     | LeaseStateRequest
     | SimpleRequest
 )
+
+
+# --- messages from the shim
 
 
 class CleanupResult(TypedDict):

@@ -1,4 +1,14 @@
-"""Copies the ranks' stdout and stderr to their spools and to the console. Standard library only."""
+"""Copies the ranks' stdout and stderr to their spools and to the console. Standard library only.
+
+    rank -> pipe or pseudo-terminal -> shim -> spool, a node-local file that the agent turns into the rank's log
+                                            -> console, the process that shows the output to the user
+
+The output carries *markers*, which say to which step the following lines belong. Writing one to the pipe in every step
+would wake the shim even if the rank prints nothing. So a rank may leave its marker in a *slot*, a small file in memory,
+and the shim puts it in front of the next output.
+
+An empty frame tells the console that a stream has opened or closed.
+"""
 
 import contextlib
 import fcntl
@@ -128,6 +138,7 @@ class _Stream:
             self.error = error.strerror or str(error)
 
     def touch(self) -> None:
+        """Update the spool's time, so that the agent does not take a rank that the console holds up for hung."""
         with contextlib.suppress(OSError):
             os.utime(self._spool)
 
@@ -188,6 +199,7 @@ class OutputRelay:
             raise OSError(*error.args) from error
 
     def _add(self, folder: Path, source: Source, channel: Channel) -> None:
+        # This stream shares the channel of the rank's stdout, as after `2>&1`.
         if channel is Channel.STDOUT:
             inlet = inlet_path(folder, source.rank, source.stream)
             inlet.unlink(missing_ok=True)

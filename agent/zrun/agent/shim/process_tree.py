@@ -2,6 +2,10 @@
 
 A process belongs to the job if it descends from the shim, is in the job's cgroup, has the job's ZRUN_MARK variable, or
 is listed in the inventory. A daemon can escape some of these criteria, but not all. Standard library only.
+
+ZRUN_MARK has the form JOB/ATTEMPT/BOOT. The *inventory* is what each shim writes into its lock file for a successor:
+the boot ids and cgroups that were used, and the processes without that variable. *Leftovers* are the shared memory and
+socket folders that dead processes have leaked.
 """
 
 import contextlib
@@ -60,6 +64,9 @@ class ProcessTree:
     `scan` periodically notes what the processes use, and keeps the inventory in the lock file (lock.py) current.
     `kill_all` kills until no process is found, apart from spared ones such as standbys, and then removes what they have
     left. `waiting` is called during slow work, so that the shim can send its keepalives.
+
+    The shim first calls `kill_all` for what its predecessor has left, and then `begin`. It calls `kill_all` again at
+    the end of each attempt, and `close` before it exits.
     """
 
     def __init__(
@@ -120,6 +127,7 @@ class ProcessTree:
         self._spared.discard(pid)
 
     def take(self, pid: int) -> None:
+        """Make a spared process, a standby, part of the attempt."""
         self._spared.discard(pid)
         if self._cgroup is not None:
             with contextlib.suppress(OSError):  # the other criteria still find it
@@ -181,6 +189,7 @@ class ProcessTree:
         return {proc for proc in procs if proc.pid not in self._spared}
 
     def _own_folders(self, boot: str) -> list[Path]:
+        """Return zrun's folders in /dev/shm, one per attempt, in which the ranks list the resources they create."""
         return list(self._shm.glob(f"zrun-{self._job}-*-{boot[:4]}"))
 
     def kill_all(self, watch: ChildWatch) -> CleanupResult:
@@ -220,6 +229,7 @@ class ProcessTree:
             procs = self._find_all()
             waited_s = time.monotonic() - began
             all_stuck = bool(procs) and procs <= self.stuck
+            # `watch` is true while it has a process whose exit it has not reported yet.
             if all_stuck or not (procs or watch) or should_give_up(map(_state, procs), waited_s):
                 watch.give_up(procs)
                 return procs

@@ -128,6 +128,7 @@ class Standbys:
             began(rank, proc)
 
     def _offset_ranks(self, first: int) -> None:
+        """Renumber the standbys of a spare node, which were started from 0 before the node's ranks were known."""
         for standby in self._by_rank.values():
             standby.rank += first
         self._by_rank = {standby.rank: standby for standby in self._by_rank.values()}
