@@ -166,7 +166,7 @@ class Agent:
     It has a JobRunner for each job. `run` polls them in a loop, while the CoordinatorClient calls `_report` for what to
     send and `_on_message` with what it receives.
 
-    SIGTERM sets `_leaving_at`, the time until which the jobs may save and stop. `end` sets `_exit_reason`, and kills
+    SIGTERM sets `_shutdown_deadline`, until which the jobs may save and stop. `end` sets `_exit_reason`, and kills
     them at once. Either way, `run` returns only when all jobs are idle.
     """
 
@@ -195,7 +195,7 @@ class Agent:
         token = (lambda: config.given_token) if config.given_token else credential.token
         self._client = CoordinatorClient(config.address, token, self._hello, self._report, self._on_message, self._log)
         self._watches_stdin = bool(config.given_token)
-        self._hung_up = False
+        self._is_launcher_gone = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
         """Tracks the contact with the coordinator. Its `reach.quiet_s` is the time since the last one."""
@@ -224,9 +224,9 @@ class Agent:
         self._referral = Referral(*config.refer) if config.refer else None
         """Tells nodes that join through `--master-port` where the coordinator listens."""
 
-        self._leaving_at: float | None = None
+        self._shutdown_deadline: float | None = None
         self._term_at = 0.0
-        self._alone = False
+        self._gave_up_on_coordinator = False
         """Whether the shutdown has given up waiting for the coordinator."""
         self._is_first_node_replaced = False
         """Whether a new first node has taken over, with a coordinator that knows nothing of this agent's attempt."""
@@ -265,7 +265,7 @@ class Agent:
         return self._exit
 
     def _is_steady(self) -> bool:
-        if not self._jobs or self._leaving_at is not None or not self._client.connected:
+        if not self._jobs or self._shutdown_deadline is not None or not self._client.connected:
             return False
         is_in_touch = has_ample_lease(self._reachability.reach.quiet_s, self._lease_s)
         return is_in_touch and all(job.is_steady for job in self._jobs.values())
@@ -274,7 +274,7 @@ class Agent:
         self._keepalives.tick()
         now = time.monotonic()
         self._alive.tick(now, connected=self._client.connected)
-        if self._leaving_at is not None and now >= self._leaving_at and self._exit_reason is None:
+        if self._shutdown_deadline is not None and now >= self._shutdown_deadline and self._exit_reason is None:
             self.end("the node's shutdown grace period expired")
 
         for name, job in list(self._jobs.items()):
@@ -316,17 +316,17 @@ class Agent:
         """Shut down an agent started over ssh once both its launcher and the coordinator are gone."""
         if self._client.connected:
             self._connected_at = now
-        elif self._hung_up and self._leaving_at is None and now - self._connected_at > ORPHAN_TIMEOUT_S:
+        elif self._is_launcher_gone and self._shutdown_deadline is None and now - self._connected_at > ORPHAN_TIMEOUT_S:
             self._log.warning("agent orphaned", why="both the launcher and the coordinator are gone")
             self._on_term()
 
     def _stop_without_coordinator(self, now: float) -> None:
         """During a shutdown without a coordinator (the host may be going down), save the jobs that need none."""
-        if self._leaving_at is None or self._alone:
+        if self._shutdown_deadline is None or self._gave_up_on_coordinator:
             return
-        left_s = self._leaving_at - now
+        left_s = self._shutdown_deadline - now
         if now - max(self._term_at, self._connected_at) >= min(COORDINATOR_WAIT_S, left_s / 4):
-            self._alone = True
+            self._gave_up_on_coordinator = True
             for job in self._jobs.values():
                 job.feed(e.GracefulShutdown(left_s, "the node is shutting down and the coordinator is unreachable"))
 
@@ -356,7 +356,7 @@ class Agent:
         for job in self._jobs.values():
             state = job.machine.state
             is_requeue_due = is_quiet and job.storage.is_requeue_announced
-            outlook = e.OutlookChanged(self._leaving_at is not None, is_first_node_gone or is_requeue_due)
+            outlook = e.OutlookChanged(self._shutdown_deadline is not None, is_first_node_gone or is_requeue_due)
             if outlook != state.outlook:
                 job.feed(outlook)
             if is_requeue_due and not job.idle:
@@ -393,9 +393,10 @@ class Agent:
             return False
         if self._exit_reason is not None:
             return True
-        if not self._alone and any(is_snapshot_needed(job.machine.state) for job in self._jobs.values()):
+        has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
+        if has_needed_snapshot and not self._gave_up_on_coordinator:
             return False
-        leaving = self._leaving_at is not None
+        leaving = self._shutdown_deadline is not None
         return leaving and (not self._jobs or time.monotonic() >= self._idle_since + RELEASE_WAIT_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -406,7 +407,7 @@ class Agent:
     # -- signals -------------------------------------------------------------------------------------------------
 
     def on_signal(self, number: signal.Signals) -> None:
-        if number == signal.SIGTERM and self._leaving_at is not None and env.get("SLURM_JOB_ID"):
+        if number == signal.SIGTERM and self._shutdown_deadline is not None and env.get("SLURM_JOB_ID"):
             return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
         if number == signal.SIGINT and self._command is not None and self._command.is_replaced():
             self._leave_for_new_first_node()
@@ -421,14 +422,14 @@ class Agent:
             if os.read(0, 4096):
                 return
         asyncio.get_running_loop().remove_reader(0)
-        self._hung_up = True
+        self._is_launcher_gone = True
         self._log.warning("launcher disconnected", why="the agent keeps running while the coordinator is reachable")
 
     def _on_term(self) -> None:
         """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
         before = self._term_at
         self._term_at = time.monotonic()
-        if self._leaving_at is not None:
+        if self._shutdown_deadline is not None:
             if self._term_at - before > DUPLICATE_SIGNAL_S:
                 self.end("received a second termination signal")
             return
@@ -438,7 +439,7 @@ class Agent:
         if self._requeue:
             self._exit = Exit.PREEMPTED
         self._log.warning("node shutting down", within_s=grace_s, why=self._leaving_why or "TERM")
-        self._leaving_at = time.monotonic() + grace_s
+        self._shutdown_deadline = time.monotonic() + grace_s
         self._reachability.reach.begin_leaving()
         self._idle_since = None
 
@@ -613,7 +614,7 @@ class Agent:
 
     def _report(self) -> list[Up]:
         self._serial += 1
-        left_s = None if self._leaving_at is None else max(0.0, self._leaving_at - time.monotonic())
+        left_s = None if self._shutdown_deadline is None else max(0.0, self._shutdown_deadline - time.monotonic())
         report = NodeReport(
             node=self.node,
             boot=self.boot,

@@ -160,7 +160,8 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     be in the middle of the script's own save, which it cannot finish once it waits for the other ranks.
     """
     # `keep` marks a kill after a fault, which another attempt may follow.
-    if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
+    is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
+    if not is_after_fault or state.record.killing:
         return None
 
     record = state.record

@@ -97,11 +97,11 @@ class MemoryBudget:
         self.after_oom = False
         """An attempt of the job has run out of host memory, on any node."""
         self._setup_peaks: dict[int, int] = {}
-        self._peak = self._state = 0
+        self._ranks_peak = self._save_bytes = 0
         self._stuck_at: dict[Use, tuple[float, int]] = {}
         """For each use that is given up: when it counts as stuck unless it holds less than this many bytes."""
-        self._short_pool = 0
-        self._short_until = float("-inf")
+        self._shortage_pool = 0
+        self._shortage_until = float("-inf")
 
     def record_setup(self, local_rank: int, size: int) -> None:
         """Record what a rank uses before its first step. Peaks are added up: they may coincide next time."""
@@ -110,15 +110,15 @@ class MemoryBudget:
     def decide(self, reading: Reading, now: float) -> Limits:
         """Apply the rules at the top of this module to a reading."""
         setup_peak = sum(self._setup_peaks.values())
-        self._peak = max(self._peak, setup_peak, reading.ranks or 0)
-        negligible = int(_NEGLIGIBLE_SHARE * self._peak)
+        self._ranks_peak = max(self._ranks_peak, setup_peak, reading.ranks or 0)
+        negligible = int(_NEGLIGIBLE_SHARE * self._ranks_peak)
         reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes
-        self._state = reading.state or self._state
-        state = self._state // reading.nodes
+        self._save_bytes = reading.state or self._save_bytes
+        state = self._save_bytes // reading.nodes
 
         pool = reading.free // reading.nodes + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
-        lowest_pool = min(pool, self._short_pool) if now < self._short_until else pool
+        lowest_pool = min(pool, self._shortage_pool) if now < self._shortage_until else pool
         # How much more than now the ranks will need during the set-up after a restart.
         for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
 
@@ -137,8 +137,8 @@ class MemoryBudget:
 
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
-                self._short_pool = lowest_pool
-                self._short_until = now + REMEMBER_S
+                self._shortage_pool = lowest_pool
+                self._shortage_until = now + REMEMBER_S
 
             if use in _OUTLIVE_RANKS:
                 to_grow = min(to_grow, _allocatable(lowest_pool - for_setup, reserve) - lasting)
@@ -160,7 +160,7 @@ class MemoryBudget:
         if given_up and not why:
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
         unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, state)
-        for_state = max(self._state, reading.nodes * int(unallocated))
+        for_state = max(self._save_bytes, reading.nodes * int(unallocated))
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:

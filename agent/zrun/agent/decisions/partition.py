@@ -29,17 +29,17 @@ DOUBT: Final = 0.3
 """Peers are queried after this fraction of a lease without contact. The next three are fractions of a lease too."""
 DECIDE: Final = 0.85
 """When the decision is made. The rest of the lease is reserved for killing the workers."""
-PEER_TIMEOUT: Final = 0.4
+PEER_TIMEOUT_FRACTION: Final = 0.4
 """A peer that has not replied for this long is unreachable."""
-LATER: Final = 0.35
+CONTACT_LEAD_FRACTION: Final = 0.35
 """A peer whose last contact is this much later than this node's is not affected by the same outage."""
-CONCLUSIVE: Final = 0.6
+CONCLUSIVE_FRACTION: Final = 0.6
 """After this fraction of a lease, the peers' replies show whether they share the outage."""
 RETURN_S: Final = 10.0
 """How long all agents may take to reconnect after a coordinator outage."""
-REPORT: Final = 0.2
+REPORT_FRACTION: Final = 0.2
 """The longest report interval, as a fraction of the lease."""
-SLOW_REPORT: Final = 0.1
+SLOW_REPORT_FRACTION: Final = 0.1
 """The report interval while acknowledgements are late, as a fraction of the lease."""
 REPORT_S: Final = 1.0
 LEAVING_S: Final = 8.0
@@ -79,8 +79,8 @@ def requires_lease(order: Order) -> bool:
 
 def report_interval_s(quiet_s: float, lease_s: float) -> float:
     """Return how often a node under a lease reports. Late acknowledgements slow it down, to relieve the coordinator."""
-    usual_s = min(REPORT_S, max(0.1, REPORT * lease_s))
-    return usual_s if quiet_s < REPORT * lease_s else max(usual_s, SLOW_REPORT * lease_s)
+    usual_s = min(REPORT_S, max(0.1, REPORT_FRACTION * lease_s))
+    return usual_s if quiet_s < REPORT_FRACTION * lease_s else max(usual_s, SLOW_REPORT_FRACTION * lease_s)
 
 
 class PartitionDetector:
@@ -92,12 +92,12 @@ class PartitionDetector:
     """
 
     def __init__(self, now: float) -> None:
-        self._last = now
+        self._monotonic_now = now
         self.elapsed = 0.0
-        self._contact = 0.0
+        self._contact_elapsed = 0.0
         """When the last acknowledged report was sent, on the `elapsed` clock."""
-        self._lease_began = now
-        """`_contact` in monotonic time, which includes stalls."""
+        self._contact_monotonic = now
+        """`_contact_elapsed` in monotonic time, which includes stalls."""
         self._sent: dict[int, tuple[float, float]] = {}
         """When each report was sent, by serial number: on the `elapsed` clock, and in monotonic time."""
         self._peers: dict[tuple[str, str], _Peer] = {}
@@ -106,29 +106,29 @@ class PartitionDetector:
         self._leaving_since = math.inf
 
     def tick(self, now: float) -> None:
-        self.elapsed += min(max(now - self._last, 0.0), LONGEST_TICK_S)
-        self._last = now
+        self.elapsed += min(max(now - self._monotonic_now, 0.0), LONGEST_TICK_S)
+        self._monotonic_now = now
 
     @property
     def quiet_s(self) -> float:
         """Seconds since the last acknowledged report was sent, which is when the lease began."""
-        return self.elapsed - self._contact
+        return self.elapsed - self._contact_elapsed
 
     def sent(self, serial: int) -> None:
-        self._sent[serial] = (self.elapsed, self._last)
+        self._sent[serial] = (self.elapsed, self._monotonic_now)
 
     def acked(self, serial: int) -> None:
         if serial not in self._sent:
             return
         sent_elapsed, sent_at = self._sent[serial]
-        if sent_elapsed < self._contact:
+        if sent_elapsed < self._contact_elapsed:
             return
 
-        self._contact = sent_elapsed
-        self._lease_began = sent_at
+        self._contact_elapsed = sent_elapsed
+        self._contact_monotonic = sent_at
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
         # When a link heals, the oldest report is acknowledged first. Until a recent one is, the outage is not over.
-        if self.quiet_s < CONCLUSIVE * self._lease_s:
+        if self.quiet_s < CONCLUSIVE_FRACTION * self._lease_s:
             self._peers.clear()
 
     def answered(self, job: str, peer: str, age_s: float, lease_s: float) -> None:
@@ -138,7 +138,9 @@ class PartitionDetector:
         in_touch = age_s < DECIDE * lease_s
         known = self._peers.get((job, peer))
         if known is None:
-            self._peers[job, peer] = _Peer(self.elapsed, last_contact, self._contact if in_touch else None)
+            # A peer that is in touch at its first reply counts as connected throughout this node's outage.
+            connected_since = self._contact_elapsed if in_touch else None
+            self._peers[job, peer] = _Peer(self.elapsed, last_contact, connected_since)
             return
 
         known.answered = self.elapsed
@@ -153,19 +155,19 @@ class PartitionDetector:
 
         Call this after processing the acknowledgment in the order's frame.
         """
-        return self._last - self._lease_began >= DECIDE * lease_s
+        return self._monotonic_now - self._contact_monotonic >= DECIDE * lease_s
 
     def lease_began(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> float:
         """Return the monotonic start of the lease. No lease runs out while all peers confirm a coordinator outage."""
         away = (
-            self.quiet_s >= CONCLUSIVE * lease_s
+            self.quiet_s >= CONCLUSIVE_FRACTION * lease_s
             and self._assess_outage(job, peers, lease_s).reading is Connectivity.COORDINATOR_AWAY
         )
         if away:
-            return self._last
+            return self._monotonic_now
         if peers:
-            return max(self._lease_began, joint_at)
-        return self._lease_began
+            return max(self._contact_monotonic, joint_at)
+        return self._contact_monotonic
 
     def assess(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> Assessment:
         """Assess connectivity. `peers` are the attempt's other nodes; without any, an outage counts as a partition.
@@ -177,7 +179,7 @@ class PartitionDetector:
         if self.quiet_s < DECIDE * lease_s:
             return Assessment(Connectivity.DOUBT)
         outage = self._assess_outage(job, peers, lease_s)
-        if outage.reading is Connectivity.CUT_OFF and peers and self._last - joint_at < DECIDE * lease_s:
+        if outage.reading is Connectivity.CUT_OFF and peers and self._monotonic_now - joint_at < DECIDE * lease_s:
             return Assessment(Connectivity.TRAINING, f"{outage.why}; the ranks still complete collectives together")
         return outage
 
@@ -193,7 +195,7 @@ class PartitionDetector:
 
         It cannot if the coordinator, one of the peers and the collectives have all been silent since its notice.
         """
-        if min(self.elapsed - self._leaving_since, self.quiet_s, self._last - joint_at) < LEAVING_S:
+        if min(self.elapsed - self._leaving_since, self.quiet_s, self._monotonic_now - joint_at) < LEAVING_S:
             return ""
         for name in peers:
             peer = self._peers.get((job, name))
@@ -207,13 +209,14 @@ class PartitionDetector:
             return Assessment(Connectivity.CUT_OFF, f"{silence}, and this job may be moved (restart.fence: lease)")
         for name in peers:
             peer = self._peers.get((job, name))
-            if peer is None or self.elapsed - peer.answered > PEER_TIMEOUT * lease_s:
+            if peer is None or self.elapsed - peer.answered > PEER_TIMEOUT_FRACTION * lease_s:
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, nor has node {name}")
-            later = peer.last_contact - self._contact > LATER * lease_s
-            if later and peer.connected_since is not None and self._had_time(peer.connected_since, lease_s):
+            later = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
+            if later and peer.connected_since is not None and self._proves_partition(peer.connected_since, lease_s):
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, but node {name} can reach it")
         return Assessment(Connectivity.COORDINATOR_AWAY, f"{silence}; it is also unreachable from {', '.join(peers)}")
 
-    def _had_time(self, since: float, lease_s: float) -> bool:
+    def _proves_partition(self, since: float, lease_s: float) -> bool:
         """Whether a peer's contact proves a partition: at once if it never lost contact, else after a grace period."""
-        return since <= self._contact or self.elapsed - since >= max(RETURN_S, DECIDE * lease_s)
+        never_lost_contact = since <= self._contact_elapsed
+        return never_lost_contact or self.elapsed - since >= max(RETURN_S, DECIDE * lease_s)

@@ -39,7 +39,7 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
     size = event["size"]
     pid = event["pid"]
     rendezvous = event["rendezvous"]
-    is_script = "path" not in event
+    is_script_itself = "path" not in event
     group = None if rendezvous is None else state.record.group_number(rendezvous, size, rank)
 
     job.log.info("adding a rank", attempt=attempt.paths.attempt, rank=rank, pid=pid)
@@ -53,12 +53,12 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
         return
 
     if group is not None:
-        job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script))
+        job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script_itself))
     # The file tells the script's processes that a group is complete, so that they report the commands they start.
     if state.record.spawned is not None:
         with suppress(OSError):  # the shim reports a full disk
             spawned_group_path(attempt.paths.spool_dir).touch()
-    if not is_script:
+    if not is_script_itself:
         job.shim.admit(attempt.paths.spool_dir, attempt.paths.attempt, rank, pid, runs_script=group is None)
 
 

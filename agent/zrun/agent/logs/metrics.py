@@ -122,7 +122,7 @@ class MetricLog:
 
     def poll(self) -> None:
         self._read()
-        self._settle()
+        self._finish_write()
         if time.monotonic() >= self._written_at + WRITE_EVERY_S:
             self._write(wait=False)
 
@@ -133,7 +133,7 @@ class MetricLog:
         if self._writing is not None and self._storage is not None:
             with contextlib.suppress(StorageStalledError):
                 self._storage.call(lambda: None)  # returns after the append
-        self._settle()
+        self._finish_write()
         while self._write(wait=True):
             while self._read():
                 pass
@@ -160,18 +160,18 @@ class MetricLog:
         for rank, spool in self._spools.items():
             lines = spool.new_lines() if len(self._waiting) < MAX_WAITING else []
             has_read |= bool(lines)
-            is_stored = bool(lines) and self._is_stored(rank)
+            should_store = bool(lines) and self._should_store(rank)
             for line in lines:
                 if (record := Record.parse(line)) is None:
                     continue
                 if redactor.active:
                     record = replace(record, values=redactor.value(record.values))
-                if is_stored:
+                if should_store:
                     self._waiting += record.to_line() if redactor.active else line
                 self._summarize(record)
         return has_read
 
-    def _is_stored(self, rank: int) -> bool:
+    def _should_store(self, rank: int) -> bool:
         """Whether this rank's new lines are still to be written to the node's file."""
         lowest = next(number for number, spool in self._spools.items() if spool.read)
         if rank == lowest or self._file_bytes < self._cap_bytes:
@@ -218,9 +218,9 @@ class MetricLog:
             self._report_failure(error)
             return False
         self._writing = (future, len(self._waiting), offsets)
-        return self._settle()
+        return self._finish_write()
 
-    def _settle(self) -> bool:
+    def _finish_write(self) -> bool:
         """Take the result of the append if it has ended, and return whether it has succeeded."""
         if self._writing is None:
             return False

@@ -93,8 +93,8 @@ class LineSplitter:
     """Converts successive blocks of one stream. Restore `state` to undo a block that could not be written."""
 
     def __init__(self, place: LogSource, step: int | None, batch: str | None) -> None:
-        self._json = LineEncoder(place)
-        self._own = LineEncoder(replace(place, stream="zrun"))
+        self._encoder = LineEncoder(place)
+        self._zrun_encoder = LineEncoder(replace(place, stream="zrun"))
         self.step = step
         self.batch = batch
         self.cutting = False
@@ -154,7 +154,7 @@ class LineSplitter:
         """Encode a message from zrun for the rank's log."""
         block = ConvertedBlock(newest=max(newest, at))
         block.parts.append(
-            self._own.encode_line(
+            self._zrun_encoder.encode_line(
                 ParsedLine(level, encodable(redactor.text(text))), block.newest, self.step, self.batch
             )
         )
@@ -187,7 +187,7 @@ class LineSplitter:
             end = data.find(b"\n", min(begin + size, len(data) - 1)) + 1
             piece = data[begin:end]
             begin = end
-            if self._take_whole(piece, redactor, block):
+            if self._try_bulk(piece, redactor, block):
                 continue
             if size > SMALL_PIECE:
                 self._convert_lines(piece, redactor, block, SMALL_PIECE)
@@ -195,8 +195,8 @@ class LineSplitter:
             for line in piece.split(b"\n")[:-1]:
                 self._add(line, redactor, block)
 
-    def _take_whole(self, data: bytes, redactor: Redactor, block: ConvertedBlock) -> bool:
-        chunk = self._json.encode_chunk(data, block.newest, self.step, self.batch, redactor)
+    def _try_bulk(self, data: bytes, redactor: Redactor, block: ConvertedBlock) -> bool:
+        chunk = self._encoder.encode_chunk(data, block.newest, self.step, self.batch, redactor)
         if chunk is not None:
             block.take(chunk)
         return chunk is not None
@@ -230,7 +230,7 @@ class LineSplitter:
             parsed.msg = _redact_truncated(redactor, parsed.msg) if torn else redactor.text(parsed.msg)
             if parsed.fields is not None:
                 parsed.fields = _redact_fields(parsed.fields, redactor)
-        block.parts.append(self._json.encode_line(parsed, block.newest, self.step, self.batch))
+        block.parts.append(self._encoder.encode_line(parsed, block.newest, self.step, self.batch))
         block.texts.append([parsed.msg])
         if parsed.level in ALERT_LEVELS:
             block.alerts.append(Alert(block.newest, parsed.level, [parsed.msg], 1))

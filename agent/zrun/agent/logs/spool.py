@@ -72,7 +72,7 @@ class Spool:
         self._punched = self._offset - self._offset % HOLE
 
         self._file: int | None = None
-        self._more = False
+        self._has_more = False
         self._left_out = 0
         """Skipped bytes that the log does not mention yet."""
         self._bar_since: float | None = None
@@ -88,7 +88,7 @@ class Spool:
     def poll(self) -> bool:
         """Convert some of the available complete lines. Return True if there may be more."""
         self._skip()
-        return self._convert_next(final=False) and self._more
+        return self._convert_next(final=False) and self._has_more
 
     def drain(self) -> None:
         """Convert everything after the rank has exited, including an unterminated last line."""
@@ -113,7 +113,7 @@ class Spool:
 
         # Take whole lines if there are any. Otherwise take the last line, a progress bar, or part of an overlong line.
         used = data.rfind(b"\n") + 1
-        bar = 0 if used or final else self._bar(data)
+        bar = 0 if used or final else self._bar_length(data)
         if not used:
             used = len(data) if final else bar
         if not used and len(data) >= LONGEST_LINE:
@@ -144,7 +144,7 @@ class Spool:
         self._on_block(converted)
         return True
 
-    def _bar(self, data: bytes) -> int:
+    def _bar_length(self, data: bytes) -> int:
         """Return how many bytes of `data`, which has no newline, to consume now as progress bar updates."""
         now = time.monotonic()
         self._bar_since = self._bar_since or now
@@ -155,7 +155,7 @@ class Spool:
     def _read(self) -> tuple[bytes, float]:
         """Return pending output and its Unix time: now, or the file's modification time for a backlog."""
         size, written = self._stat()
-        self._more = size - self._offset > BLOCK
+        self._has_more = size - self._offset > BLOCK
         if size <= self._offset:
             self._up_to_date = True
             return b"", 0.0

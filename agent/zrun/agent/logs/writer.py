@@ -119,7 +119,7 @@ class LogFile:
         if head >= tail:
             return
 
-        note, gap = gap_line(self._beside(tail), head, tail + self._gap.bytes)
+        note, gap = gap_line(self._line_after_gap(tail), head, tail + self._gap.bytes)
         temporary.unlink(missing_ok=True)
         into = open_append(temporary)
         try:
@@ -140,7 +140,7 @@ class LogFile:
         newline = os.pread(self._fd, window, at - window).rfind(b"\n")
         return at - window + newline + 1 if newline >= 0 else 0
 
-    def _beside(self, tail: int) -> dict[str, Any]:
+    def _line_after_gap(self, tail: int) -> dict[str, Any]:
         """Return the first line after the gap, which supplies the gap marker's rank, step and time."""
         assert self._fd is not None
         after = os.pread(self._fd, LARGEST_PIECE, tail)

@@ -63,9 +63,9 @@ class _ProcessSample:
     """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
     cpu_s: float = 0.0
     io: int = 0
-    reported_cpu_s: float = 0.0
-    reported_io: int = 0
-    reported_at: float = 0.0
+    window_start_cpu_s: float = 0.0
+    window_start_io: int = 0
+    window_start_at: float = 0.0
     """The start of the current window. The two fields above are the totals at that time."""
     cpu: float = 0.0
     """The cores used in the last window."""
@@ -104,7 +104,7 @@ class HeartbeatMonitor:
 
     def add_rank(self, rank: int, block: Path, now: float) -> None:
         self._readers[rank] = HeartbeatReader(block)
-        self._samples[rank] = _ProcessSample(reported_at=now)
+        self._samples[rank] = _ProcessSample(window_start_at=now)
 
     def close(self) -> None:
         while self._readers:
@@ -293,7 +293,7 @@ class HeartbeatMonitor:
 
         I/O from before the stall, such as the last step's save, is ignored.
         """
-        elapsed_s = now - sample.reported_at
+        elapsed_s = now - sample.window_start_at
         if elapsed_s < WINDOW_S:
             return sample.cpu, sample.moving and worker.alive
 
@@ -307,12 +307,12 @@ class HeartbeatMonitor:
                 is_still and Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s)
             )
 
-        if sample.cpu_s >= sample.reported_cpu_s:  # otherwise a process left the tree with its CPU time
-            sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / elapsed_s
-        moving = sample.moving = still_s >= elapsed_s and (sample.io - sample.reported_io) / elapsed_s >= BUSY_IO
-        sample.reported_cpu_s = sample.cpu_s
-        sample.reported_io = sample.io
-        sample.reported_at = now
+        if sample.cpu_s >= sample.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
+            sample.cpu = (sample.cpu_s - sample.window_start_cpu_s) / elapsed_s
+        moving = sample.moving = still_s >= elapsed_s and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
+        sample.window_start_cpu_s = sample.cpu_s
+        sample.window_start_io = sample.io
+        sample.window_start_at = now
         return sample.cpu, moving and worker.alive
 
 

@@ -60,7 +60,7 @@ class LogSteps:
             return dict(heartbeats)
         leader = max(self._printed.values(), key=lambda printed: printed.at)
         return {
-            rank: heartbeat if heartbeat.completed else _with(heartbeat, self._printed.get(rank, leader))
+            rank: heartbeat if heartbeat.completed else _with_printed_step(heartbeat, self._printed.get(rank, leader))
             for rank, heartbeat in heartbeats.items()
         }
 
@@ -74,7 +74,7 @@ def _from_the_end(text: str) -> Iterator[str]:
         end = begin
 
 
-def _with(heartbeat: HeartbeatState, printed: _Printed) -> HeartbeatState:
+def _with_printed_step(heartbeat: HeartbeatState, printed: _Printed) -> HeartbeatState:
     """Return the heartbeat as if the rank had reported the printed step itself."""
     phase = heartbeat.phase
     if phase in _BEFORE_STEPS:

@@ -234,7 +234,7 @@ def sync_snapshots(
             limits.check()
             on_copy()
             for original in originals:
-                older_slot = min(slots[original.copy.rank], key=_age)
+                older_slot = min(slots[original.copy.rank], key=_recency)
                 _copy(memory, original, older_slot, limits)
     finally:
         memory.close()
@@ -263,7 +263,7 @@ def _original_seal(path: str) -> str:
     return slot.header.get("mirror_of", slot.seal) if slot is not None else ""
 
 
-def _age(path: str) -> tuple[int, int]:
+def _recency(path: str) -> tuple[int, int]:
     """Return a key that sorts slots from old to new, with an incomplete one first."""
     slot = read_sealed(path)
     return (int(slot.header["attempt"]), int(slot.header["step"])) if slot is not None else (-1, -1)
@@ -274,7 +274,7 @@ def _read(memory: PeerMemory, name: str, at: int, count: int) -> bytes:
     return bytes(view[: memory.read_into(name, view, at)])
 
 
-def _header_bytes(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
+def _header_length(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
     """Return the length of the snapshot's header, or None if its slot is being overwritten."""
     raw = _read(memory, copy.name, copy.bytes - SEAL.size, SEAL.size)
     if len(raw) < SEAL.size:
@@ -285,7 +285,7 @@ def _header_bytes(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
 
 def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
     """Return None if the snapshot is being overwritten."""
-    if (count := _header_bytes(memory, copy)) is None:
+    if (count := _header_length(memory, copy)) is None:
         return None
     size = copy.bytes - SEAL.size - count
     text = _read(memory, copy.name, size, count)
@@ -317,7 +317,7 @@ def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _
             file.write(buffer[:count])
             limits.copied_bytes += count
 
-    if _header_bytes(memory, original.copy) is None:
+    if _header_length(memory, original.copy) is None:
         raise PeerMemoryError("the snapshot has been overwritten")
     file.seek(original.size)
     file.write(original.trailer())

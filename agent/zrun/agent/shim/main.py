@@ -126,7 +126,7 @@ class Shim:
         self._buffer = b""
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = self._scanned_at = 0.0
-        self._pulse = time.monotonic()
+        self._keepalive_sent_at = time.monotonic()
         self._lease_s = MAX_PAUSE_S
         self._renewer: LeaseRenewer | None = None
         """Renews the node's lease with the coordinator while the agent stalls. None if the attempt has no lease."""
@@ -258,8 +258,8 @@ class Shim:
 
     def _send_keepalive(self) -> None:
         """Send a keepalive if due, so that the agent can detect a stuck shim."""
-        if time.monotonic() >= self._pulse + KEEPALIVE_S:
-            self._pulse = time.monotonic()
+        if time.monotonic() >= self._keepalive_sent_at + KEEPALIVE_S:
+            self._keepalive_sent_at = time.monotonic()
             self._send({"said": "alive"})
 
     def _report_kill(self, why: str, stalled_s: float) -> None:

@@ -53,7 +53,7 @@ class Standbys:
     ) -> None:
         self._selector = selector
         self._send = send
-        self._spared = spared
+        self._process_tree = spared
         self._by_rank: dict[int, _Standby] = {}
 
     def spawn(self, request: StandbyRequest, stdin: int = subprocess.DEVNULL) -> None:
@@ -71,7 +71,7 @@ class Standbys:
             return
 
         stat = procfs.read_stat(child.pid)
-        self._spared.spare(child.pid)
+        self._process_tree.spare(child.pid)
         ours.setblocking(False)
         self._selector.register(ours, selectors.EVENT_READ)
         self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), ours, child)
@@ -124,7 +124,7 @@ class Standbys:
         for rank in sorted(configs):
             proc = self._by_rank[rank].proc
             self._forget(rank)
-            self._spared.take(proc.pid)
+            self._process_tree.take(proc.pid)
             began(rank, proc)
 
     def _offset_ranks(self, first: int) -> None:
@@ -154,7 +154,7 @@ class Standbys:
         standby = self._by_rank.get(rank)
         if standby is None:
             return None
-        self._spared.forget(standby.proc.pid)
+        self._process_tree.forget(standby.proc.pid)
         syscalls.send(standby.proc.pid, SIGKILL, standby.proc.started)
         return self._forget(rank)
 
