@@ -1,6 +1,7 @@
 """Applies `data.on_bad_loss` to the loop of Trainer or Lightning, with the LossMonitor that Session uses.
 
-With `skip`, the job quarantines the step, and bad_steps.py leaves it out after the rollback.
+A loss is bad if it is not finite or has spiked. Every rank then raises BadLossError. With `skip`, the error names the
+step, the coordinator puts it on the job's list of steps to skip, and bad_steps.py leaves it out after the restart.
 """
 
 from collections.abc import Callable
@@ -77,7 +78,9 @@ class BadLosses:
             self._monitor.add(loss)
 
     def check(self, step: int, deliver_losses: Callable[[], None]) -> None:
-        """Judge the step, if the framework's count `step` completes one. Collective.
+        """Judge the loss, if a step has ended. `step` is the framework's count, which stands still during accumulation.
+
+        Collective. `deliver_losses` waits for the device, and passes the outstanding losses to `add`.
 
         Raises:
             BadLossError: On every rank, if the step was bad on any.

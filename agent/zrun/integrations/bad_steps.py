@@ -1,8 +1,10 @@
 """Reports a step of Trainer or Lightning whose computation raises, and says which steps to leave out.
 
-zrun does not read these loops' batches, so the job's quarantine names the step. Its batches are read as usual, but
-every rank leaves out their forward and backward passes. So the ranks stay in step under any sharding, and the position
-in the data and the schedule of learning rates stay as they were.
+If a step keeps failing, the coordinator adds it to the job's *quarantine*, the list of what later attempts skip. zrun
+does not read these loops' batches, so the entry names the step: `any_batch_at(12)` is `s000012`.
+
+The batches of such a step are read as usual, but every rank leaves out their forward and backward passes. So the ranks
+stay in step under any sharding, and the position in the data and the schedule of learning rates stay as they were.
 """
 
 from collections.abc import Callable
@@ -38,7 +40,7 @@ class BadSteps:
 
     def __init__(self, rank: RankContext) -> None:
         self.obstacle: str | None = "no training has begun"
-        """Why no step can be left out."""
+        """Why no step can be left out, or None if any can."""
         self._rank = rank
         self._training = training_of(rank)
         self._data = rank.part(StepData)
@@ -96,6 +98,7 @@ class BadSteps:
         return result
 
     def _mark(self, error: Exception) -> None:
+        """Add a description of the step's batches to the error's report, so that the coordinator can blame the data."""
         if isinstance(error, ZrunError):
             return
         origin = report.record_origin(self._rank, error)

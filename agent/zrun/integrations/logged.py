@@ -1,6 +1,9 @@
 """Passes what a framework logs, and the loss of each of its steps, to the rank's recorder.
 
 A tensor on an accelerator is read once the device has computed it, so the host need not wait.
+
+The recorder does two things with a value: `record` stores it among the job's metrics, and `watch` checks it for a loss
+that is not finite. The losses also go to `BadLosses`, which applies `data.on_bad_loss`.
 """
 
 import math
@@ -38,6 +41,7 @@ class LoggedValues:
         self._recorder = recorder_of(rank)
         self._logs = Reports(self._deliver_log)
         self._losses = Reports(self._deliver_loss)
+        """Like `_logs`, a queue that calls its function once the device has computed the values."""
         self._hides_bad_loss = hides_bad_loss
         self._sees_steps = False
 
@@ -53,7 +57,7 @@ class LoggedValues:
 
         def watch(owner: Any, /, *_: Any, **__: Any) -> Observation:
             completed_steps = global_step(owner)  # with manual optimization, the call advances it
-            result, _error = yield
+            result, _error = yield  # the watched method runs here
             self._add_loss(completed_steps, result)
 
         self.observers.attach(target, watch)
@@ -100,7 +104,7 @@ class LoggedValues:
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
         self.bad_losses.add(values[LOSS])
-        self._recorder.watch(step, values, announce=not self.bad_losses.active)  # or it becomes an incident
+        self._recorder.watch(step, values, announce=not self.bad_losses.active)  # BadLosses raises an error instead
         if self._hides_bad_loss and not math.isfinite(values[LOSS]):
             self._recorder.record(step, values)
 

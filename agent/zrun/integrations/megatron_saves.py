@@ -1,4 +1,10 @@
-"""Has Megatron-LM save when zrun asks, and keeps those saves from deleting its own."""
+"""Has Megatron-LM save when zrun asks, and keeps those saves from deleting its own.
+
+After each step, megatron.py calls `after_step` in the place of Megatron's `checkpoint_and_decide_exit`. That leads,
+through `SaveRequests`, to `save(force=False)`, which runs Megatron's own decision. If zrun needs an extra save, it then
+calls `place`, `write` with a hidden path, `facts`, and after the rename `make_newest`. If `place` returns None, it
+calls `save(force=True)` instead.
+"""
 
 import sys
 from collections.abc import Callable
@@ -40,6 +46,7 @@ class MegatronSaves(StagedSaves):
         self.requests = SaveRequests(self, self._args.iteration, self._args.train_iters)
         self._saved_step = 0
         self._decide: Callable[..., bool] | None = None
+        """Megatron's `checkpoint_and_decide_exit`, to be called with this step's `_arguments`."""
         self._arguments: dict[str, Any] = {}
         self._exits = False
 
@@ -122,7 +129,10 @@ class MegatronSaves(StagedSaves):
 
 
 def _regular_iteration(root: str, step: int) -> int:
-    """Return `step`, or the last regular save before it if it is that of an extra save, or 0 if that is unknown."""
+    """Return the iteration that Megatron would mean by `step` if zrun had made no extra saves.
+
+    That is `step` itself for a regular save. For an extra save, it is the last regular save before it, or else 0.
+    """
     extras = extra_saves_of(current_rank())
     folder = _folder_of(root, step)
     facts = extras.facts_of(folder)

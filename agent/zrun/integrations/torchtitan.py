@@ -27,7 +27,11 @@ def _follow(rank: RankContext, trainer: Any) -> tuple[AbstractContextManager[Any
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """Hook `Trainer.train`. That hooks the engine's load, after which the step is known and the other hooks follow."""
+    """Hook torchtitan in two stages, because the first step is known only once it has loaded its checkpoint.
+
+    `train` wraps `Trainer.train`, and puts `load` on the engine's `load_checkpoint`. After the load, `load` hooks the
+    logging, the validation and `save_checkpoint`. torchtitan calls the last after every step, so it marks a step's end.
+    """
     values = LoggedValues(patches, rank)
     guard = values.observers.guard
     validate = partial(values.observers.in_phase, Phase.EVAL, "")

@@ -1,4 +1,9 @@
-"""Has torchtitan's checkpointer save when zrun asks, and keeps those saves out of its rotation."""
+"""Has torchtitan's checkpointer save when zrun asks, and keeps those saves out of its rotation.
+
+After each step, torchtitan.py calls `after_step` in the place of the engine's `save_checkpoint`. That leads, through
+`SaveRequests`, to `save(force=False)`, which runs the original. If zrun needs an extra save, it then calls `place`, and
+`write` with a hidden path. For a remote folder, it calls `save(force=True)` instead.
+"""
 
 from collections.abc import Callable
 from functools import partial

@@ -2,6 +2,9 @@
 
 Accelerate's `save_state` and `load_state` handle the training state. zrun adds the data position, seeding and
 checksums. This module does not import Accelerate.
+
+`SealedCheckpoints` does the seeding, chooses the checkpoint to load, and writes a *seal* for each save. That is a file
+with its checksums, its step and each rank's `[epoch, batch]`. A folder without a seal is an interrupted save.
 """
 
 import math
@@ -78,6 +81,7 @@ class Resumable:
         self._every = every
         self._keep = keep
         self._spared: set[Path] = set()
+        """The old checkpoints for which the user has been told why they stay."""
         self._exact = SealedCheckpoints()
         self._steps = framework_steps_of(self._exact.context)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
@@ -122,6 +126,7 @@ class Resumable:
             self._track(lambda steps: steps.on_train_end())
 
     def _track(self, report: Callable[[FrameworkSteps], None]) -> None:
+        """Report progress to the watchdog, if the script runs under zrun. An error only ends the reporting."""
         if self._exact.context.heartbeat is not None and not self._guard.disabled:
             with self._guard:
                 report(self._steps)
@@ -240,6 +245,8 @@ class Resumable:
         candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
+        # Under zrun, resume only from this job's checkpoints. Without zrun, there is no job, and any in the folder will
+        # do.
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
 
         if chosen.path is None and job and not settings.fresh:

@@ -1,4 +1,15 @@
-"""ZrunCallback for the Hugging Face Trainer. Importing this module does not import transformers."""
+"""ZrunCallback for the Hugging Face Trainer. Importing this module does not import transformers.
+
+Trainer writes the checkpoints. `SealedCheckpoints` chooses among them, seeds the steps, and adds a *seal* to each save:
+a file with its checksums and each rank's running loss. The callback's methods run in this order:
+
+    _resuming                       surrounds `train()`, chooses the checkpoint, and patches this trainer
+    on_train_begin                  restores what Trainer's checkpoint omits
+    on_epoch_begin, on_step_begin   seed the epoch and the step
+    on_step_end                     notes whether zrun requests a save
+    on_save                         seals a checkpoint, which also satisfies that request
+    _serve_request                  makes an extra save if the request is still open, and ends the step
+"""
 
 import functools
 import time
@@ -49,6 +60,7 @@ class ZrunCallback(train_call.ResumingCallback):
             hooks.install_resume(train_patches)
         self._trainer: Any = None
         self._exact: SealedCheckpoints | None = None
+        """Set only during `train()`."""
         self._chosen = Selection(None)
         self._superseded = False
         """zrun's own state is restored in the place of the chosen checkpoint."""

@@ -1,4 +1,4 @@
-"""Drives a ManagedTraining from the loop of a transformers Trainer.
+"""Connects the loop of a transformers Trainer to `ManagedTraining`, which saves and restores zrun's own state.
 
 The safe point of a step follows its logging, evaluation and save: it is the next read of batches, or the start of the
 next epoch.
@@ -17,6 +17,10 @@ The loop need not be Trainer's own code, as long as it behaves like that. zrun s
     continues at the step in the folder that it gets                        checked by `restore`, in a resume
 
 If it finds its place in the data in another way than Trainer, `_return_to_batch` reports that.
+
+To *step aside* is to stop saving zrun's state while the training goes on, which any error inside `managed.guard` causes
+too. An error inside `managed.restoring()` ends the attempt instead. The temporary folder is called the *stub*: with 100
+steps per epoch, its step 230 makes Trainer continue in epoch 2, after the batches of 30 steps.
 """
 
 import dataclasses
@@ -83,8 +87,24 @@ def _saves_shards(trainer: Any) -> bool:
 class ManagedLoop:
     """Follows the position of one call of `train`, and returns to it after a restart.
 
-    hooks.py calls the public methods, in the order in which they stand here. If the trainer `has_callback`, that makes
-    Trainer's save for a request.
+    train_call.py and hooks.py call:
+
+        before the training   prepare_load, plan, wrap_reads, restore, training_began
+        for each epoch        before_epoch, epoch_began
+        for each step         before_read, batches_read, before_logging, framework_saves (if Trainer saves), logged
+        at the end            finish, close
+
+    An `EpochReader` counts the epoch's batches. In a resume within an epoch, the trained ones are skipped like this:
+
+        resumed from                                              who skips
+        zrun's state                                              the reader, to its saved position
+        zrun's state, whose position does not fit the data        Trainer
+        Trainer's checkpoint, with a position that zrun kept      the reader, to `_kept_position`
+        Trainer's checkpoint of a stream that the reader tracks   the reader, by reading and dropping batches
+        any other checkpoint of Trainer's                         Trainer
+
+    Where the reader skips, `_take_over_skipping` disables Trainer's `skip_first_batches`, and `_return_to_batch` moves
+    the iterator at the first read. `has_callback` means that the script uses ZrunCallback, which makes the extra saves.
     """
 
     def __init__(self, trainer: Any, managed: ManagedTraining, patches: Patches, *, has_callback: bool) -> None:
@@ -93,6 +113,7 @@ class ManagedLoop:
         self.earlier_s = 0.0
         """The time that earlier attempts took for the restored steps."""
         self._began_at: float | None = None
+        """The monotonic time of `restore`. None means that the training has not begun."""
         self._has_callback = has_callback
         self._module = patches.module
         self._state = loop_state.LoopState(trainer)
@@ -101,6 +122,7 @@ class ManagedLoop:
         self._loaded = LoadedAttributes()
 
         self._saved: Saved | None = None
+        """Set only if this call resumes from zrun's state: its step, and what `_position` had returned."""
         self._stub: Path | None = None
         """The temporary folder that Trainer takes for a checkpoint."""
         self._stub_step: int | None = None
@@ -120,6 +142,7 @@ class ManagedLoop:
         """How many batches of the first epoch Trainer skips by itself."""
         self._plan = Plan(0, 0, 0)
         self._resuming = False
+        """The next read must first return to the saved batch."""
         self._kept_position: dict[str, Any] | None = None
         """The reader's position at Trainer's checkpoint.
 
@@ -133,7 +156,9 @@ class ManagedLoop:
         self._earlier_batches = 0
         """How many batches of the epoch had been read before the current step."""
         self._early_steps = 0
+        """The optimizer steps that have preceded `on_train_begin`."""
         self._evaluates_first = False
+        """The script has set `eval_on_start`, which is turned off while a resume begins."""
         current_rank().step_listeners.append(self._step_counted)
 
     # Before the first step
@@ -342,6 +367,7 @@ class ManagedLoop:
         is_resized = self._resizer.is_resized
         epoch = self._epoch + 1
         kept_position = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
+        # A checkpoint from an epoch's end leaves nothing to skip, but its datasets may have a state.
         if kept_position is not None and kept_position["epoch"] == epoch - 1 and not self._skip:
             reader.datasets.restore(kept_position["reader"]["datasets"], "now")
         if not self._skip:
@@ -432,7 +458,7 @@ class ManagedLoop:
 
     def _return_to_batch(self, iterator: Iterator[Any]) -> None:
         """Bring the resumed epoch's iterator to the batch at which the training continues."""
-        if self._awaited is not None:  # it may have skipped the trained batches already
+        if self._awaited is not None:  # the loop has not called that function, and may have skipped in its own way
             self._reader.forget()
             self._reader.batches = self._skip
             self._reader.cursor.end_pass()
@@ -486,6 +512,7 @@ class ManagedLoop:
         self.managed.safe_point(self.trainer.state.global_step, self._locate)
 
     def _locate(self) -> tuple[dict[str, Any], bool]:
+        """Return the position, and whether Trainer has written a checkpoint of this step."""
         return self._position(stopped=False), self._was_saved(self.trainer.state.global_step)
 
     def _was_saved(self, step: int) -> bool:
@@ -499,6 +526,7 @@ class ManagedLoop:
         return bool(strategy == "epoch" and not self._reader.batches)
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
+        """Return the position that zrun's state stores. `stopped` means that the training has ended early."""
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
         place["samples"] = self._resizer.record(self._epoch, self._reader.batches)
         assert self._began_at is not None

@@ -13,6 +13,11 @@ feature needs, so that a job without the later layers never loads them.
 
 Tools such as Unsloth and axolotl replace Trainer's methods with edited copies of their source, which have no hooks. So
 the methods are wrapped again when a training begins.
+
+The wrappers below stand in the order of Trainer's loop. Each passes its event to the `call`, the TrainCall that resumes
+this `train()`, and to the `loop`, the ManagedLoop that keeps zrun's own state. Either is None if its feature does not
+apply. `Patches.around` installs a wrapper, which gets the original method first. An *observer* only watches a call, and
+its errors never reach the script. In an observer that is a generator, the call runs at the `yield`.
 """
 
 import inspect

@@ -1,4 +1,9 @@
-"""What zrun saves of a transformers Trainer: its models and optimizer, and the small state of its loop."""
+"""Finds the state of a transformers Trainer, for two purposes.
+
+- `collect` lists all that zrun saves: the models, the optimizer, the attributes that the script's objects have
+  accumulated, and `LoopState`, which has the counters of the loop.
+- `watch_models` notices changing state that Trainer's own checkpoints omit, so that a resume from one can warn of it.
+"""
 
 import dataclasses
 import json
@@ -19,6 +24,7 @@ from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded
 
 LOADERS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
+"""Trainer's methods that load a part of its checkpoint."""
 _FROM_ARGUMENTS: Final = frozenset(
     {
         "max_steps",
@@ -63,12 +69,16 @@ def second_models(trainer: Any) -> dict[str, nn.Module]:
     return models
 
 
+# What Trainer's checkpoints omit
+
+
 def watch_models(trainer: Any) -> Callable[[], list[str]]:
     """Return a function that names the trainer's and the callbacks' other models that have changed by then.
 
     It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
     """
     trainer_attributes = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
+    # These are the attributes of the script's own subclass that none of its methods for loading sets.
     unrestored_names = trainer_attributes.names(trainer).script - trainer_attributes.loaded
 
     def sample() -> dict[str, Any]:
@@ -102,6 +112,9 @@ def _sample(parameters: Iterable[Any]) -> int:
         for parameter in parameters
     )
     return sum(digests.checksum(digests.sample_of(shard)) for shard in shards if digests.is_dense(shard))
+
+
+# What zrun saves
 
 
 def find_attributes(trainer: Any) -> Attributes:
@@ -178,7 +191,11 @@ class LoopState:
             loss += restored.to(loss.device)
 
     def step_logged(self) -> None:
-        """Call after each step. At the end, Trainer adds the running loss to its total, and so would a restart."""
+        """Remember Trainer's total loss, for `state_dict`. Call after each step.
+
+        When the training ends, Trainer adds the running loss to that total. If the last snapshot stored the sum, a
+        restart would add the running loss a second time.
+        """
         self._total_loss = vars(self._trainer).get(_TOTAL_LOSS)
 
     def state_dict(self) -> dict[str, Any]:

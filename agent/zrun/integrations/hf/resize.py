@@ -1,4 +1,13 @@
-"""Has a transformers Trainer continue at a position in samples. state/resize computes that position."""
+"""Has a transformers Trainer continue at the right sample after a *resize*, a change of the global batch.
+
+Trainer derives its epoch and batch from the step number that it loads. Say that step 40 was saved with a global batch
+of 16, which is now 8. The 640 trained samples are 80 steps of the new size. So Trainer is given the *stub step* 80
+while it finds its place, and gets the real step 40 back before the training begins.
+
+`Resizer` does the arithmetic. Its `saved` is the position in the save, and its `position` is the same place at the
+present size. If the script trains for a number of epochs, `position.planned_step` is 80 here. `position.shift`, the
+real step minus the planned one, is -40, and is added to the last step. `position.limit` is the script's `max_steps`.
+"""
 
 import math
 from collections.abc import Callable, Iterable
@@ -14,24 +23,27 @@ from zrun.watch.rank.context import current_rank
 
 
 class TrainerResize:
-    """Makes one call of `train` continue at the right sample after a *resize*, a change of the global batch.
+    """Applies the stub step to one call of `train`. train_call.py and driver.py call, in this order:
 
-    Trainer derives its epoch and batch from the step number that it loads, which is wrong from a resize on. So it loads
-    the `stub_step`, which stands for the right place, and gets the real step back before the training begins. The stub
-    comes from the driver's folder for zrun's state, and is put into the loaded TrainerState for Trainer's checkpoint.
+        expect_checkpoint           if Trainer loads its own checkpoint, into which `_insert_stub` then puts the stub
+        plan, adapt                 when Trainer has computed the length of the training
+        end_loading, correct_skip   when Trainer has derived its position
+        begin                       after the restore
+
+    In a resume from zrun's state, driver.py writes the stub step to a folder that Trainer takes for a checkpoint.
     """
 
     def __init__(self, trainer: Any, loading: Patches) -> None:
         self.resizer = Resizer(current_rank())
         self.stub_step: int | None = None
-        """None unless the save has a position in this data."""
+        """None if no position was saved, or if the data's length has changed without a resize."""
         self._trainer = trainer
         self._loading = loading
         self._from_checkpoint = False
         self._has_stub = False
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
-        """Trainer is about to load its own checkpoint, with which the ledger has this `record`."""
+        """Prepare for Trainer's own checkpoint. `record` is the position that zrun has noted for it, if any."""
         if record is None:
             return
         self._from_checkpoint = True
@@ -97,7 +109,11 @@ class TrainerResize:
             self.resizer.note_schedulers([trainer.lr_scheduler])
 
     def correct_skip(self, skip: int, patches: Patches, namespaces: Callable[[], Iterable[Any]]) -> int:
-        """Return the number of batches to skip. In a stream, the stub may stand for a smaller number, `skip`."""
+        """Return the number of batches to skip. Usually that is `skip`, which Trainer has derived from the stub step.
+
+        For a stream, `plan` may have capped the stub step. `skip_first_batches` must then get the full number, in each
+        of the `namespaces` from which the trainer calls it.
+        """
         position = self.resizer.position
         if self.stub_step is None or not 0 < skip < position.batches:
             return skip

@@ -1,6 +1,7 @@
 """Has Trainer write an extra `checkpoint-N` for a request, so that the user can go on without zrun.
 
-Trainer's rotation and its choice of the best checkpoint do not see such a one.
+`TrainerSaves` writes it to a hidden folder, and zrun renames it once it is complete. The hooks in the second half hide
+such extra saves from `save_total_limit` and from Trainer's choice of the best checkpoint.
 """
 
 from collections.abc import Callable, Iterator
@@ -59,6 +60,9 @@ def _set_for_now(owner: Any, name: str, value: object) -> Iterator[None]:
         setattr(owner, name, previous_value)
 
 
+# Hiding extra saves from Trainer
+
+
 def without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwargs: Any) -> list[str]:
     """Leave the extra saves out of the list of checkpoints that Trainer rotates."""
     extras = extra_saves_of(current_rank())
@@ -67,14 +71,16 @@ def without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwa
 
 @contextmanager
 def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
-    """Keep a save within the block from taking an extra save for the best checkpoint.
+    """Surround one of Trainer's saves, and keep `best_model_checkpoint` from pointing at an extra save.
 
-    Trainer would do that if the best evaluation was at its step, and then delete the one that it keeps under torchrun.
+    At each save, Trainer looks for the folder of its best step. If only an extra save has that step, Trainer would
+    adopt it, and then delete the checkpoint that it keeps as the best under torchrun.
     """
     state = trainer.state
     best_step = getattr(state, "best_global_step", None)
     is_rewritten = best_step == state.global_step
     is_extra = best_step and not is_rewritten and _is_extra_save(trainer, best_step)
+    # There is nothing to do unless an extra save is being written (staged) now, or is that of the best step.
     if not best_step or (staging.current() is None and not is_extra):
         yield
         return

@@ -1,4 +1,8 @@
-"""One call of `Trainer.train`, which resumes from this job's newest state: zrun's own, or else Trainer's checkpoint."""
+"""One call of `Trainer.train`, which resumes from this job's newest state: zrun's own, or else Trainer's checkpoint.
+
+The hooks call `running` around the whole of `train`. Within it follow `plan`, `model_loaded` and `track_models`, and
+then `saving` for each checkpoint. `FrameworkCheckpoints` records those checkpoints for later attempts.
+"""
 
 import functools
 import importlib
@@ -57,7 +61,7 @@ class TrainCall:
     Args:
         trainer: The Trainer.
         requested: The script's `resume_from_checkpoint`.
-        engine: Set if the feature `trainer-engine` is on.
+        engine: Creates the loop that saves zrun's own state. None if the feature `trainer-engine` is off.
 
     """
 
@@ -70,7 +74,7 @@ class TrainCall:
         self._resume: Any = None
         """The `resume_from_checkpoint` that Trainer has got, unless zrun restores its own state."""
         self._epochs: int | None = None
-        """The number of epochs, if Trainer was told that there are none, or gets a saved number."""
+        """The real number of epochs, if `plan` or a restore leaves another in Trainer's state."""
         self._restores_state = False
         await_set_ups(trainer.args.world_size)
         is_leader = is_on("trainer-resume") and getattr(trainer.args, "process_index", 0) == 0
@@ -97,7 +101,15 @@ class TrainCall:
         self._checkpoints.finish()
 
     def _choose(self, stack: ExitStack) -> Any:
-        """Return the `resume_from_checkpoint` to give to Trainer, and put the clean-ups on the `stack`."""
+        """Return the `resume_from_checkpoint` to give to Trainer, and put the clean-ups on the `stack`.
+
+        That is the first of these that applies:
+
+        - If zrun restores its own state, a temporary folder that only tells Trainer where to continue.
+        - If the script uses ZrunCallback, the checkpoint that the callback chooses.
+        - A checkpoint of an earlier attempt, or an older one in the place of a requested one that is incomplete.
+        - The script's own argument.
+        """
         trainer = self.trainer
         callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
         callback = next((callback for callback in callbacks if isinstance(callback, ResumingCallback)), None)

@@ -27,10 +27,17 @@ _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start 
 
 
 class Fit:
-    """Does ZrunCallback's work for one call of Trainer.fit on one rank.
+    """Does ZrunCallback's work for one call of Trainer.fit on one rank. It patches only this trainer, until `end`.
 
-    It chooses the checkpoint to load, returns the loaders to their position, seeds each batch, and seals each save. For
-    that it patches only this trainer, until `end`.
+    Lightning writes the checkpoints. `SealedCheckpoints` adds a *seal* to each, a file of checksums that marks it as
+    complete, and seeds the batches. Lightning's loop leads to these methods, in this order:
+
+        _resume                      chooses the checkpoint to load, or none if zrun restores its own state
+        _set_up_data                 returns the loaders to the checkpoint's batch
+        train_begins, _track_model   restore and follow the state that Lightning's checkpoints omit
+        _begin_epoch, batch_begins   seed the epoch and the batch
+        batch_ends                   serves a request to save or stop
+        _save                        seals each checkpoint
     """
 
     def __init__(self, trainer: Any, seed: int, patches: Patches) -> None:
@@ -57,6 +64,7 @@ class Fit:
     # Resume
 
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
+        # `loop` exists if zrun also saves its own state, which must then carry the seed too.
         loop = self._call.loop
         self._chosen = Selection(None) if self._call.own_state else self._choose(checkpoint_path)
         self.exact.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
@@ -177,6 +185,7 @@ class Fit:
         started_at = time.monotonic()
         result = original(filepath, weights_only, *args, **kwargs)
         if (staged := staging.current()) is not None:
+            # An extra save is written under a hidden name, and is sealed once it has its final one.
             staged.when_published.append(functools.partial(self._seal, staged.target, started_at))
         elif not weights_only and not is_remote(filepath):
             self._seal(Path(filepath).absolute(), started_at)

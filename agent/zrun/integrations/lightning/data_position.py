@@ -31,15 +31,22 @@ _DEFAULT_EPOCHS: Final = 1000
 class DataPosition:
     """Follows the reads of the training's loaders, so that their position is saved with the model.
 
-    Lightning reads them through its *fetcher*, whose `__iter__` and `__next__` are wrapped by `begin_epoch` and `read`.
-    Loading only keeps the state. The driver then calls `fit_to_epoch` and `replay`.
+    Lightning reads the loaders through its *fetcher*, which may be one batch ahead. Each epoch gets an `EpochReader`,
+    which counts the batches, and returns to a saved count by skipping or rereading them. Its `Cursor` seeks in streams
+    and stateful loaders, and lasts as long as the loaders do. The calls are:
 
-    Each epoch has an EpochReader, which returns to the position. Their cursor lasts as long as the loaders do.
+        in each epoch                           begin_epoch wraps the fetcher's `__iter__`, and read its `__next__`
+        at a save of zrun's state               state_dict
+        at a checkpoint of Lightning's          keep_for_checkpoint
+        in a resume from zrun's state           load_state_dict (which only keeps it), fit_to_epoch, replay
+        in a resume from Lightning's own file   seek_from_checkpoint, or restart_at after a change of the batch size
+
+    The argument `seeded` says that the script uses ZrunCallback, which seeds each read itself.
     """
 
     def __init__(self, trainer: Any, managed: ManagedTraining) -> None:
         self.resuming = False
-        """The epoch's iterator is left to `replay`."""
+        """A resume is under way, so `begin_epoch` keeps the present iterator, and `replay` creates the next."""
         self._trainer = trainer
         self._managed = managed
         self._guard = managed.guard
@@ -53,6 +60,16 @@ class DataPosition:
         """
         self._replaying = False
         self._saved: dict[str, Any] = {}
+        """The position to return to, until `replay` has done that. Its keys are:
+
+            reader          the state of the EpochReader
+            at_first_read   the generators' states at the epoch's first read
+            fetched         the fetcher's `fetched` and `done`, or None if the position has moved
+            batching        the number of ranks, and the number of batches in an epoch
+            reloaded        the epoch in which Lightning last created the loaders
+            moved           set by `fit_to_epoch`: the batch to continue at, if that is not the saved one
+            own             only from releases up to 0.5.0: the loaders' own states
+        """
 
     @property
     def _fetcher(self) -> Any:
@@ -134,6 +151,7 @@ class DataPosition:
             checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._place()})
 
     def _place(self) -> list[int]:
+        """Return the epoch, and the number of its batches that are trained."""
         loop = self._trainer.fit_loop
         return [self._trainer.current_epoch, loop.epoch_loop.batch_progress.current.processed]
 
@@ -171,9 +189,10 @@ class DataPosition:
         self._reader.batches = batches
 
     def fit_to_epoch(self, *, is_resized: bool) -> None:
-        """Call after restoring the counters, which have been moved if the training `is_resized`.
+        """Adapt the saved position to the present length of the epoch. Call after restoring Lightning's counters.
 
-        If the epoch has another length for any other reason, go to the same fraction of it.
+        Usually the length is the same. If the global batch `is_resized`, resize.py has moved the counters, and the
+        position follows them. Otherwise go to the same fraction of the epoch: batch 30 of 100 becomes batch 60 of 200.
         """
         trainer = self._trainer
         saved = self._saved

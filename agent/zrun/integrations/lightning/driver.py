@@ -1,4 +1,4 @@
-"""Drives a ManagedTraining from the loop of a Lightning Trainer.
+"""Connects the loop of a Lightning Trainer to `ManagedTraining`, which saves and restores zrun's own state.
 
 The safe point of a step is the moment before the next batch is read. It follows the step's validation and checkpoints,
 and at the end of an epoch also the next epoch's `on_train_epoch_start`.
@@ -123,10 +123,21 @@ def _find_obstacle(trainer: Any) -> str | None:
 
 
 class ManagedLoop:
-    """Follows the position of one call of `fit`, and returns to it after a restart.
+    """Follows the position of one call of `fit`, and returns to it after a restart. The methods run in this order:
 
-    The methods with an `original` are hooks, which get Lightning's call, ready to be made. If the trainer
-    `has_callback`, that seeds the batches and makes Lightning's save for a request.
+        resume_at             if zrun's state was chosen for a resume
+        load, load_training   while Lightning loads its own checkpoint, if any
+        run, restore          before the first epoch
+        begin_epoch           at the start of each epoch
+        advance               for each batch
+        framework_saves       at each checkpoint of Lightning's
+        end, close            after the last step
+
+    The methods with an `original` are hooks, which get Lightning's call, ready to be made. fit_call.py calls the rest.
+    `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
+
+    After an error inside `managed.guard`, zrun *steps aside*: it stops saving its state, and the training goes on. An
+    error inside `managed.restoring()` ends the attempt instead, because the state may be half restored.
     """
 
     def __init__(
@@ -137,7 +148,7 @@ class ManagedLoop:
         self.data = DataPosition(trainer, managed)
         self.before_restore: Callable[[], None] | None = None
         self.facts: dict[str, Any] = {}
-        """ZrunCallback's values in the position."""
+        """What ZrunCallback wants saved with the position, which is its seed."""
 
         self._has_callback = has_callback
         self._state = LoopState(trainer)
@@ -149,19 +160,21 @@ class ManagedLoop:
         self._loaded = LoadedAttributes()
 
         self._saved: Saved | None = None
-        """The position to resume at, until the loop is back at that safe point."""
+        """Set only during a resume from zrun's state: the position to return to, until the loop is back there."""
         self._is_real_training = False
         """Lightning has begun the real training, as opposed to a tuner's trials."""
         self._started = False
+        """`restore` has run."""
         self._framework_saved = -1
         """The step of Lightning's newest checkpoint."""
         _running.append(self)
 
     @property
     def is_needed(self) -> bool:
-        """Whether the hooks apply. Once Lightning has been told to load nothing, the restore must happen or fail.
+        """Whether the hooks apply: while zrun saves its state, and in two cases even after it has stepped aside.
 
-        A resize outlasts zrun's saving too.
+        A pending restore must happen or fail, because Lightning has loaded nothing. And a resumed position may have to
+        be adapted to another global batch.
         """
         return self.managed.active or self._saved is not None or self._resize.resizer.saved is not None
 
@@ -314,6 +327,7 @@ class ManagedLoop:
         self.managed.restore_generators()
 
     def _locate(self) -> tuple[dict[str, Any], bool]:
+        """Return the position, and whether Lightning has written a checkpoint of this step."""
         return self._position(finished=False), self.trainer.global_step == self._framework_saved
 
     def framework_saves(self) -> None:

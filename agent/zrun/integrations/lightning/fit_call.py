@@ -1,4 +1,13 @@
-"""Resumes an unedited Lightning Trainer: from zrun's own state, or else from this job's newest complete checkpoint."""
+"""Resumes an unedited Lightning Trainer: from zrun's own state, or else from this job's newest complete checkpoint.
+
+Lightning reaches the hooks in this order:
+
+    _fit                 surrounds the whole call, and keeps its FitCall
+    _restore             chooses what to resume from, and replaces the script's `ckpt_path` accordingly
+    _restore_callbacks   adapts ModelCheckpoint's loaded state, if its folder has changed
+    _on_run_start        restores zrun's own state, if that was chosen
+    _save_checkpoint     records each checkpoint in the run directory, so that a later attempt finds it
+"""
 
 import hashlib
 import inspect
@@ -36,6 +45,7 @@ class FitCall:
     has_callback: bool = False
     """ZrunCallback chooses among its sealed checkpoints. `checkpoints` still records the saves."""
     loop: "ManagedLoop | None" = None
+    """Set if zrun saves its own state of this training."""
     own_state: bool = False
     """zrun restores its own state, so Lightning loads nothing."""
     requested: Any = None
@@ -87,6 +97,7 @@ def _restore(
     if (fit := _running.get(id(trainer))) is None or fit.checkpoints is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
 
+    # Lightning saves neither the generators nor the loader's position. ZrunCallback makes up for both.
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
     files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
     fit.checkpoints = FrameworkCheckpoints(
@@ -165,6 +176,8 @@ def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwar
 
 
 def model_changes(trainer: Any) -> ModelChanges:
+    """Return a tracker of the flags and buffers that change in training, and that Lightning does not save."""
+
     @contextmanager
     def training_mode() -> Iterator[None]:
         """ModelCheckpoint may save at the end of a validation, before Lightning has left evaluation mode."""

@@ -67,11 +67,15 @@ class HookState:
         self._saved = state
 
     def restore(self, *, final: bool, finished: bool = False) -> None:
-        """See `AttributeState.apply`. Once training is `finished`, what the next hooks would create is no loss."""
+        """Apply the loaded state. The driver repeats this after each hook that runs again, until the `final` call.
+
+        If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
+        """
         records = self.attribute_state.restored
         self._convert_old_format()
 
         for name, saver in self._savers().items():
+            # This key holds the callback's own `state_dict()`, whose paths may be in an earlier attempt's folder.
             record = records.get(f"{name}.{SELF}", {})
             if "state" in record:
                 record["state"] = moved_folder.carry_over(self._trainer, saver, record["state"])

@@ -52,6 +52,15 @@ class LoopState:
         return ((name, module) for name, module in modules if {"_defaults", "_update_count"} <= vars(module).keys())
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the state. Loops and trackers are named by their paths, such as `fit.epoch_loop.batch_progress`.
+
+        trackers, counters   the progress of each loop
+        validated            the number of batches seen from each validation loader
+        published            the last logged values, which callbacks and the progress bar read
+        sums                 for each `self.log(on_epoch=True)`, the epoch's value and batch size so far
+        metrics              the states of the module's torchmetrics
+        metric_forms         their classes and shapes, which show whether a state still fits
+        """
         trainer = self._trainer
         epoch_loop = self._trainer.fit_loop.epoch_loop
         published = {name: getattr(trainer._logger_connector, name) for name in _PUBLISHED}
@@ -93,7 +102,7 @@ class LoopState:
         trainer.should_stop = saved["should_stop"]
 
     def rewind_epoch(self) -> None:
-        """Make the current epoch the next one."""
+        """Take back the start of the saved epoch, because Lightning counts it again when it enters that epoch."""
         epochs = self._trainer.fit_loop.epoch_progress
         for tracker in (epochs.total, epochs.current):
             tracker.ready -= 1

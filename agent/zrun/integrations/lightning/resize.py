@@ -1,4 +1,25 @@
-"""Has a Lightning fit continue at a position in samples. state/resize computes that position."""
+"""Has a Lightning fit continue at the right sample after a *resize*, a change of the global batch between attempts.
+
+Say that an epoch has 1,600 samples, and that the job has saved after step 40, with a global batch of 16. It resumes on
+half as many ranks, with a global batch of 8:
+
+                                        at the save   after the resize
+    trained samples                     640           640
+    trained batches of the epoch        40            80
+    `global_step`                       40            40     saves are ordered by it, so it stays
+    last step, as the script plans it   100           200
+    real last step                      100           160
+
+`Resizer` does this arithmetic, and this module applies it to Lightning. `Resizer.saved` is the position in the save, or
+None without one. `Resizer.position` is the same place at the present size:
+
+    batches   the trained batches of the epoch on each rank, here 80
+    shift     the real step minus the step in the script's new plan, here 40 - 80 = -40
+    offset    the number of samples by which zrun rotates this epoch's order, if the trained ones fill no whole step
+
+`Resizer.is_resized` means that the size differs from that of the save. The shift and the offset are stored in later
+saves, so they also apply after an ordinary restart.
+"""
 
 import math
 from dataclasses import replace
@@ -16,13 +37,18 @@ from zrun.watch.rank.context import current_rank
 
 
 class FitResize:
-    """Makes one call of `fit` continue at the right sample after a *resize*, a change of the global batch.
+    """Moves the batch counters, the last step and the loader of one call of `fit`. driver.py calls, in this order:
 
-    Lightning counts its steps apart from the batches of the epoch, so only the latter move, and `max_steps` if the
-    script has computed that from the size.
+        expect_checkpoint   if Lightning is about to load its own checkpoint, and not zrun's state
+        note_schedulers     before the schedulers' state is loaded
+        plan                once the loader exists
+        begin               after the restore
+        before_read         before each batch
+        record              at each save
+        close               when `fit` ends
 
-    Lightning's own checkpoint has those counters, but its loader begins the epoch again. zrun skips to the position
-    only from a resize on, and only with torch's own samplers, because a script may restore any other by itself.
+    Lightning counts a batch as `ready` once it is read, as `processed` after its optimization, and as `completed` after
+    `on_train_batch_end`. A checkpoint may be written within that hook, so `processed` counts the trained batches.
     """
 
     def __init__(self, trainer: Any, data: DataPosition) -> None:
@@ -33,20 +59,22 @@ class FitResize:
         self._data = data
         self._added_steps = 0
         self._planned_steps: int | None = None
+        """The length of the training as the script computes it, without the shift. None if it has no end."""
         self._epoch = -1
-        """The epoch of the last batch."""
+        """The epoch of the last batch, or -1 before the first batch."""
         self._read_at = 0
         """The step before that batch."""
         self._described: tuple[Any, ...] = ()
         """The epoch and the accumulation for which the resizer was last given the batching."""
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
-        """Lightning loads its own checkpoint, with which the ledger has this `record`."""
+        """Take the position that the method `record` returned when Lightning wrote this checkpoint, if there is one."""
         if record is not None:
             self.from_checkpoint = True
             self.resizer.load(record, record["step"])
 
     def note_schedulers(self) -> None:
+        """Give the resizer the schedulers that count steps, which it must fit to the new number of steps."""
         if self.resizer.saved is not None:
             configs = self._trainer.lr_scheduler_configs
             self.resizer.note_schedulers(config.scheduler for config in configs if config.interval == "step")
@@ -54,13 +82,16 @@ class FitResize:
     def plan(self) -> None:
         """Find the position and the last step. Call once the loader exists, and again if it may have changed."""
         trainer = self._trainer
+        # Undo an earlier call, so that Lightning's estimate is the script's own plan.
         self._add_steps(0)
         total = trainer.estimated_stepping_batches
         self._planned_steps = int(total) if 0 < total < math.inf else None
+        # There is no limit to move if the number of epochs ends the training, rather than `max_steps`.
         limit = self._planned_steps if total == trainer.max_steps else None
 
         batching = self._describe()
         if self.from_checkpoint and not self._can_skip():
+            # zrun cannot move this loader. So declare its order unknown (""), with no padding to rotate into.
             batching = replace(batching, order="", padding=0)
         shift = self.resizer.plan(batching, limit).shift
         if limit is not None:
@@ -82,10 +113,12 @@ class FitResize:
 
         batching = dealing.describe(loader, replicas, trainer.accumulate_grad_batches, length)
         if isinstance(trainer.limit_train_batches, int) and length != length_of(loader):
-            return replace(batching, order="")  # the epoch is a number of batches, and no set of samples
+            # The epoch is a fixed number of batches, whose samples depend on the size. "" marks an unknown order.
+            return replace(batching, order="")
         return batching
 
     def _can_skip(self) -> bool:
+        """Return whether there is one plain loader with a sampler of torch's. A script may restore any other itself."""
         loader, *others = self._data.loaders
         if others or type(loader) is not DataLoader or loader.batch_size is None:
             return False
@@ -102,14 +135,22 @@ class FitResize:
         position = self.resizer.position
         counters = self._trainer.fit_loop.epoch_loop.batch_progress.current
         batches = position.batches
-        if counters.processed and not saved.batches:  # they still describe the epoch that has ended
+        if counters.processed and not saved.batches:  # saved at an epoch's end, before Lightning reset the counters
             batches = position.batching.length or counters.processed
         difference = batches - counters.processed  # a checkpoint may not count its last batch as completed yet
         for name in vars(counters):
             vars(counters)[name] += difference
 
     def before_read(self, *, has_callback: bool) -> None:
-        """Call before each batch. ZrunCallback finds the position of a checkpoint by itself, unless that has moved."""
+        """Note where the loop is. Before the first batch after Lightning's own checkpoint, also move the loader.
+
+        That checkpoint restores the counters, but its loader begins the epoch again. The first case that fits applies:
+
+            the size has changed, or the order is rotated    restart the loader at the position
+            the trainer `has_callback`                       do nothing, because zrun's ZrunCallback skips the batches
+            an epoch begins, or an old resize left a shift   restart the loader at the position
+            otherwise                                        do nothing, as without zrun
+        """
         trainer = self._trainer
         self._epoch = trainer.current_epoch
         self._read_at = trainer.global_step
@@ -131,7 +172,9 @@ class FitResize:
     def record(self) -> dict[str, Any] | None:
         """Return the position for a save of this moment, which may be inside any hook."""
         trainer = self._trainer
-        has_missed_reads = trainer.global_step > self._read_at + len(trainer.optimizers)  # zrun has stepped aside
+        # A batch adds a step per optimizer. More steps mean that zrun has given up saving its own state, after which
+        # driver.py no longer calls `before_read`.
+        has_missed_reads = trainer.global_step > self._read_at + len(trainer.optimizers)
         if self._epoch < 0 or has_missed_reads:
             return None
         described = (self._epoch, trainer.accumulate_grad_batches)

@@ -1,4 +1,8 @@
-"""Has Lightning write an extra checkpoint for a request, so that the user can go on without zrun."""
+"""Has Lightning write an extra checkpoint for a request, so that the user can go on without zrun.
+
+zrun asks `place` where the checkpoint belongs, calls `write` with a hidden path, and renames the complete file. For a
+remote folder, `place` returns None, and zrun calls `save` instead.
+"""
 
 from pathlib import Path
 from typing import Any
