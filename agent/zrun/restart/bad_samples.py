@@ -4,7 +4,11 @@ The index is exchanged in the rank, as it leaves the sampler. So batches keep th
 need no change, and the record of batches names what was really read.
 
 The substitute is another sample of the same batch, which therefore belongs to the same split and the same bucket of
-lengths or shapes. A batch without another sample gets the spare that the quarantine names.
+lengths or shapes. If sample 7 is bad, the batch [3, 7, 9] becomes [3, 3, 9]. A batch without another sample gets the
+*spare*, a readable sample that was reported along with the bad one.
+
+The *quarantine* is the coordinator's list of bad samples, which each attempt gets in its settings. It names a sample by
+its *source*, which identifies the dataset, and by its index below any wrappers such as `Subset`.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -27,7 +31,12 @@ from zrun.watch.steps.training import StepSource, training_of
 
 
 class BadSamples:
-    """Follows each pass over a map-style dataset. A Session skips whole batches instead, so it is left alone."""
+    """Follows each pass over a map-style dataset. A Session skips whole batches instead, so it is left alone.
+
+    `Reads` calls `request` when the sampler has given a batch's indices, and `read` around the read of that batch,
+    which runs at the `yield`. Both get the DataLoader's iterator and the record of its pass. Samples of an evaluation
+    are never replaced, so `LoaderRoles` infers what each loader is for, from the `PassEvidence` that it collects.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -129,7 +138,11 @@ class BadSamples:
         samples.postpone(error, attach)
 
     def prepare_for_dead_worker(self, batches: Any, record: PassRecord) -> DescribeRead | None:
-        """A worker may die while the rank does something else, so what the pass has shown so far counts first."""
+        """Return a function that describes the sample on which a loader's worker has died, or None in an evaluation.
+
+        The rank may be doing something else at that moment. So the earlier use of the pass counts before its present
+        role.
+        """
         evidence = record.parts.get(PassEvidence)
         if evidence is None or not self._is_active():
             return None

@@ -49,7 +49,7 @@ class SizeTerms:
             self._mark_time = time.monotonic()
 
     def describe(self) -> dict[str, int]:
-        """Return `ranks` and `expendable_steps` for a save of this moment. See ScriptSave in wire/report.py."""
+        """Return the `ranks` of a save of this moment, and its `expendable_steps`: 1,800 if a step takes 2 s."""
         expendable_steps = 0
         steps = training_of(self._rank).step - self._mark_step
         if self._mark_step and steps > 0:

@@ -1,4 +1,9 @@
-"""Detects edits to the user's source files and settings between two attempts of a job."""
+"""Detects edits to the user's source files and settings between two attempts of a job.
+
+The first rank of each node keeps a *record* in the run directory, which maps each file to its digest. Before the script
+runs, `watch` compares the previous attempt's record with the files, and reports each edit. Then `Sources.poll` adds the
+modules that the script imports, and the audit hook of `install` passes on the files that it reads and writes.
+"""
 
 import json
 import os
@@ -80,6 +85,7 @@ class Sources:
         return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
 
     def read(self, name: str) -> None:
+        """Record a file that the script reads before its first step, if it looks like settings."""
         file = _absolute(name)
         if not file.endswith(".pyc") and self._may_be_settings(file) and self._opened.admit(file):
             with suppress(OSError):
@@ -115,6 +121,7 @@ class Sources:
             self._storage.post(partial(_write, self._run.result_mark(file), file))
 
     def writes_to(self, folder: Path) -> None:
+        """Note the training's output folder in the record, with OUTPUT for a digest. It replaces any earlier folder."""
         if self._digests.get(str(folder)) != sources.OUTPUT:
             with self._lock:
                 self._digests = {

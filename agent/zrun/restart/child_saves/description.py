@@ -17,7 +17,7 @@ class Description:
     shapes: list[list[int]]
     """The shapes of the trained tensors, by which a child recognizes the weights in what it saves."""
     inbox: str
-    """The file in which the children leave a copy of their ledger entries."""
+    """The file through which the children tell the rank what they have written, renamed or removed."""
 
 
 def path_of(pid: int) -> Path:

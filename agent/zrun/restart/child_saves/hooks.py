@@ -42,6 +42,7 @@ def _attach(patches: Patches, rank: "RankContext | None") -> None:
 
 
 def _may_be_child(rank: "RankContext | None") -> bool:
+    """Return False in the rank itself. A fork has a copy of `rank`, and a spawned process has its own or None."""
     return rank is None or rank.child or rank.spawned
 
 

@@ -1,4 +1,9 @@
-"""The rank's side of the saves that its child processes write."""
+"""The rank's side of the saves that its child processes write.
+
+A child enters its files in the *ledger*, the job's log of saved files. The ledger's listeners, such as the one that
+announces a finished save, run in the rank. So the child also copies each entry to an *inbox* file, which the rank
+reads.
+"""
 
 import os
 from contextlib import suppress
@@ -61,5 +66,6 @@ class ChildSaves:
         for entry in entries:
             for listener in ledger.listeners:
                 listener(entry)
+        # "continued" says that the training has gone on after the save of that step.
         for step in sorted({entry["step"] for entry in entries if entry["event"] == "written"}):
             ledger.append("continued", step=step)

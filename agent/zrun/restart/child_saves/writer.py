@@ -1,4 +1,12 @@
-"""Follows the saves of a process that a rank has started. Nothing here runs before that process saves or loads."""
+"""Follows the saves of a process that a rank has started. Nothing here runs before that process saves or loads.
+
+A script may pass its state to a child process, which calls `torch.save` while the training goes on. A restart finds
+those files only if they are in the *ledger*, the job's log of saved files, so the child enters them there. As a rank
+does, it also preserves an earlier attempt's checkpoint before replacing it, unless this attempt has resumed.
+
+A *series* is the files whose paths differ only in their numbers, such as `ckpt-10.pt` and `ckpt-20.pt`. `Holds` is a
+set of the flags WEIGHTS and OPTIMIZER, which say what a saved value contains.
+"""
 
 import json
 import os
@@ -45,6 +53,7 @@ class _Writer:
         self.has_saved_weights = False
         self._has_loaded_weights = False
         self._is_followed = False
+        """A save of this process is in the ledger, so it is known to write checkpoints."""
         self._guard = guard
         self._training = training
         self._shapes = {tuple(shape) for shape in training.shapes}
@@ -74,6 +83,7 @@ class _Writer:
         if self._has_loaded_weights and not self._continues_series(path, holds):
             return
 
+        # This is the first file, or it repeats a part that the current save already has.
         if not self._holds or holds & self._holds:
             self._begin_save(value)
         self._holds |= holds
@@ -128,6 +138,7 @@ class _Writer:
         return self._is_in_series(path)
 
     def _is_in_series(self, path: Path) -> bool:
+        """Return whether `path` is named like a file that was saved in the background. Those have no save id."""
         series = {saves.pattern(entry["path"]) for entry in self._written() if history.save_of(entry) is None}
         return saves.pattern(path) in series
 
@@ -143,6 +154,7 @@ class _Writer:
         return [entry for entry in self._ledger.read() if entry["event"] == "written" and not entry.get("setup")]
 
     def _audit(self, name: str, arguments: tuple[Any, ...]) -> None:
+        """Follow a Python audit event: preserve what it destroys, and enter a rename or a removal."""
         if self._is_busy or (event := hooks.event_of(name, arguments)) is None:
             return
 

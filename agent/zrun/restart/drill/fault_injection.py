@@ -1,6 +1,7 @@
 """Injects faults inside a rank for `zrun drill`, mostly between a step's backward pass and its update.
 
-It is enabled only by ZRUN_DRILL. Faults from outside a rank are in zrun.drill.
+A *drill* tests a job's recovery by disturbing it on purpose. ZRUN_DRILL holds its plan, which gives each fault a kind,
+a rank and a step. Without that variable, nothing here runs. Faults from outside a rank are in zrun.drill.
 """
 
 import errno
@@ -70,7 +71,7 @@ class FaultInjector:
             for fault in own_faults
             if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
         ]
-        """An outage also ends the next attempt. Any other error that did so would count as a bug or as bad data."""
+        """The storage outages that fired in the previous attempt. They fire again, as a real outage would last."""
 
         self._begun_at = time.monotonic()
         self._begun_step = 0
@@ -80,7 +81,10 @@ class FaultInjector:
         self._save_fails: InjectedFault | None = None
 
     def before_update(self, offset: int) -> None:
-        """Inject a fault that is due. With several optimizers, only the first call of a step counts."""
+        """Inject a fault that is due. With several optimizers, only the first call of a step counts.
+
+        `offset` turns the rank's step into the drill's, if the script has resumed but counts from 1 again.
+        """
         step = self._step() + offset
         if step == self._begun_step:
             return

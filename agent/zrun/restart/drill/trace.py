@@ -1,6 +1,14 @@
 """Writes a rank's trace in a drill: a record of each step, and digests of the state around each update.
 
-zrun.drill compares the traces of runs that should be identical. The lines are described in zrun.drill.traces.
+A *drill* (`zrun drill`) tests whether a job resumes exactly. It runs the job undisturbed, as the *baseline*, and again
+with injected faults, and compares the traces. A trace has JSON lines, of which these are the usual ones:
+
+    {"before": 7, "state": {...}}                   record_update, before each optimizer's update in step 7
+    {"losses_of": 7, "losses": {"loss": "0.25"}}    record_losses
+    {"step": 7, "parts": {...}, "state": {...}}     record_step, once the step is complete
+
+zrun.drill.traces reads them. No tensor is read while `is_capturing()` a CUDA graph, which a wait for the device would
+break.
 """
 
 import hashlib
@@ -42,13 +50,16 @@ class Trace:
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
         self._updates: list[tuple[bool, Any]] = []
-        """The optimizers of the current step, each with whether its update may complete that."""
+        """The current step's updates so far: whether each may complete the step, and its optimizer."""
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
         self._state_guard = Guard("the drill's digest of the state before an update", rank.warn)
         self._names: dict[str, list[str]] = {}
+        """By model, the names of its tensors that the trace already has."""
         self._unread = 0
+        """How many unreadable tensors and modules the trace has named."""
         self._last_step = drill.last_step
+        """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
         self._completed = 0
         self._writer = StepWriter(drill.trace(rank.attempt, rank.rank, env.get(env.JOB)))
         self._writer.write({"pid": os.getpid(), "world_size": rank.world_size})
@@ -66,7 +77,7 @@ class Trace:
             self._rates.append(" ".join(repr(float(rate)) for rate in rates))
 
     def _record_state(self, optimizer: Any) -> None:
-        """Record an optimizer's state before its first update of a step, and all parameters before the step's."""
+        """Record an optimizer's state, once per step. The first update that may end the step adds the weights."""
         # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
         is_trial = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
         if is_capturing() or is_trial or any(optimizer is earlier for _, earlier in self._updates):
@@ -80,9 +91,12 @@ class Trace:
         self._write({"before": training_of(self._rank).step + 1, "state": state})
 
     def _digest_optimizers(self, only: Any = None) -> dict[str, str]:
-        """Return a digest of the state of each optimizer in this step, or `only` of that one.
+        """Return a digest of the state of each optimizer in this step, or `only` of the given optimizer.
 
-        Name each by its turn. An attempt's first step lacks the updates that do not complete it, as in a GAN.
+        The names must be the same in every attempt. In a GAN that updates D and then G, zrun counts the step at D's
+        update, so G's update falls into the next step. An attempt's first step is then [D], and later ones are [G, D].
+        The updates that may complete a step are therefore numbered apart from the others, which makes D the first in
+        both cases.
         """
         digests = {}
         turns: Counter[bool] = Counter()
@@ -109,6 +123,7 @@ class Trace:
             self._last_step = step + self._drill.steps - 1
 
         models = self._weights_guard.wrap(self._take_weights)(step) or {}
+        # `prints` has two characters for each tensor, by which a comparison names the tensor that differs.
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed
         if counts_from_start_again and not session:
@@ -119,7 +134,7 @@ class Trace:
         record.add(
             {
                 Part.SAMPLES: {} if batch is None else {"": batch},
-                # They are numbered from the last, which an attempt's first step has too.
+                # Count back from the step's last update, because an attempt's first step may lack the earlier ones.
                 Part.RATES: {
                     f"of update -{position}" if position else "": rates
                     for position, rates in enumerate(reversed(self._rates))
@@ -149,6 +164,7 @@ class Trace:
         """Return the digests of all models, and write the names of their tensors to the trace if those are new."""
         if is_capturing():
             return {}
+        # The search for newly created models is slow, so it is forced only at the last step.
         models = self._weights.take(search=step + self.offset == self._last_step)
         names = {label: model.names for label, model in models.items() if self._names.get(label) != model.names}
         if names or len(self._weights.unread) > self._unread:

@@ -1,6 +1,7 @@
-"""Digests of all the weights in a process and of an optimizer's state, for a drill.
+"""Digests of all the weights in a process and of an optimizer's state.
 
-They read every value, and wait for the device.
+`zrun drill` compares these between an undisturbed run and a run with injected faults, to show that a resume is exact.
+So they read every value, and wait for the device.
 """
 
 import gc
@@ -31,7 +32,7 @@ class ModelDigest(NamedTuple):
     parameters: str
     """The digest without the buffers, which a forward pass may change."""
     kind: str
-    """The label, as it is in any attempt: a restart does not know at once which models it trains."""
+    """The label without UNTRAINED. Just after a restart, a model looks untrained until its optimizer has stepped."""
 
 
 class _Model(NamedTuple):

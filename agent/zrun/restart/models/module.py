@@ -2,6 +2,10 @@
 
 The prefixes added by DDP, torch.compile, activation checkpointing and engines are removed by inspecting each module, so
 a user's submodule called `module` keeps its name.
+
+An *engine* is a wrapper, such as DeepSpeed's or FSDP1, that keeps the weights in a layout of its own, which its
+`EngineAdapter` describes. A *partition* is one of its flat tensors, with this rank's share of several parameters. A
+*segment* is the range that one parameter has in a partition.
 """
 
 from collections.abc import Iterable, Mapping
@@ -46,7 +50,7 @@ class ModuleIndex:
     """Buffers that a DDP overwrites with rank 0's before each forward."""
     adapters: dict[str, EngineAdapter] = field(default_factory=dict)
     replaced: dict[int, dict[str, nn.Parameter | None]] = field(default_factory=dict)
-    """By the id of a module, its attributes from `EngineAdapter.parameters`."""
+    """By the id of a module, the parameters that an engine reports for it. They override the registered ones."""
 
     @cached_property
     def partitions(self) -> list[Partition]:

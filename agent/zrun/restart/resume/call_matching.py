@@ -2,6 +2,9 @@
 
 A script may train several times (stages, folds), skip what it has finished, and name its output directory after the
 time of day. Resuming another training's checkpoint would be silently wrong, so an ambiguous match is no match.
+
+Earlier attempts have recorded their calls and checkpoints in the *ledger*, the job's log of saves. FrameworkCheckpoints
+reads them with `replay`, adjusts the new call with `follow_edits`, and then asks `match`.
 """
 
 import re
@@ -64,7 +67,15 @@ class TrainingRecord:
 
 
 def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
-    """Return the trainings that `rank` led."""
+    """Return the trainings in which `rank` was the framework's rank 0, from these events of the ledger:
+
+        training, trained   a call has begun, or has returned
+        settings            its optimizers have these settings
+        saving, saved       the write of a checkpoint has begun, or has ended
+        rolled-back         the job has gone back to an earlier step, so the checkpoints so far no longer count
+
+    A path belongs to the training that has saved to it last.
+    """
     trainings: dict[str, TrainingRecord] = {}
     owners: dict[str, TrainingRecord] = {}
     last_saved_index: dict[str, int] = {}
@@ -124,9 +135,13 @@ def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
 def match(
     call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]
 ) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
-    """Return the training that `call` continues, or else the interrupted ones that it might be.
+    """Return the training that `call` continues and an empty list, or else None and the trainings that it might be.
 
-    `taken` holds the ids of this attempt's earlier calls.
+    `taken` holds the ids of the trainings that this attempt has already begun. The rules, in order:
+
+    1. A trial of a hyperparameter search is matched by its settings and its place in the order.
+    2. Among the trainings with the same signature, the first of `_KEYS` that fits any must fit exactly one.
+    3. If none has the signature, the call may be an interrupted training whose hyperparameters were edited.
     """
     if (trial := _trial_of_search(call, earlier, taken)) is not None:
         return trial, []
@@ -163,6 +178,9 @@ def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Colle
 
     A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
     The first call shows which, provided that these two trials differ. From then on, the order tells equal ones apart.
+
+    Say that A and B were finished, and C was interrupted. A first call like C continues C, and a first call like A
+    repeats A. If it is like both, there is no match.
     """
     trials = [
         training for training in earlier if (training.call.site, training.call.directory) == (call.site, call.directory)

@@ -2,6 +2,9 @@
 
 `choose` has all the rules, and is pure. Finding out whether a checkpoint is intact is slow, so `select` has only the
 chosen one inspected, and chooses again if it is not.
+
+The second half has the file operations that callers use around that choice. A *seal* is the file of checksums that
+ZrunCallback or Resumable adds to a checkpoint. An unedited script's checkpoints have none.
 """
 
 import re
@@ -33,6 +36,7 @@ class Origin(Enum):
     JOB = auto()
     """The framework has saved it in this job."""
     OTHER = auto()
+    """Any other checkpoint, such as the one that the script asks to start from."""
 
 
 class Lack(StrEnum):
@@ -81,10 +85,11 @@ class CheckpointList:
 
 
 def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Candidate | None, str]:
-    """Return the source to resume from, if any, and the reason.
+    """Return the source to resume from, if any, and the reason. The job's checkpoints must be listed newest first.
 
-    The job's checkpoints are listed newest first. `request` has the one that the script asks for, and then those that
-    may stand in for it. That is only the job's starting point.
+    The newer of zrun's state and the job's newest usable checkpoint wins. But zrun's state is exact, so the checkpoint
+    must be ahead by more than `lead_needed`. Only if the job has neither does `request` count, which has the checkpoint
+    that the script asks for, and then older ones that may stand in for it.
     """
     state = next((candidate for candidate in candidates if candidate.origin is Origin.STATE), None)
     # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
@@ -137,6 +142,9 @@ def select(
     if source is None:
         return Selection(None, skipped=skipped)
     return Selection(source.path, source.step, source.seal, skipped, source.lacks, reason)
+
+
+# Inspecting, listing and renaming checkpoints
 
 
 def inspected(find_defect: DefectCheck, candidate: Candidate) -> Candidate:

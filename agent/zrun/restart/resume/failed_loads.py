@@ -2,6 +2,8 @@
 
 The checkpoint may be intact, and the error the script's. So it is passed over only once, and only by a restart that
 follows at once: if that fails too, the job ends, and the user's resume begins with the checkpoint again.
+
+The note goes to the *ledger*, the job's log of saves, which the next attempt gets as its `entries`.
 """
 
 from collections.abc import Sequence
@@ -33,6 +35,7 @@ def record(checkpoint: str, error: Exception) -> None:
 
 def of_last_attempt(entries: Sequence[Entry], attempt: int) -> dict[Path, str]:
     """Return the checkpoints that `attempt` should pass over if it has a choice, each with its error."""
+    # Only an automatic restart after a fault has such a cause.
     if not env.get(env.RESTART_CAUSE).startswith("incident"):
         return {}
     failures = (entry for entry in entries if entry["event"] == _EVENT and entry["attempt"] == attempt - 1)

@@ -21,7 +21,7 @@ from zrun.watch.guard import summarize
 
 _RESTORED: Final = "state-restored"
 _RAISED: Final = "training-raised"
-"""The two names above are ledger events."""
+"""The two names above are events in the *ledger*, the job's log of saves, which later attempts get as `entries`."""
 _WITHOUT_EXCEPTION: Final = (FaultClass.HANG, FaultClass.OOM)
 _LONGEST_ERROR: Final = 300
 
@@ -41,7 +41,11 @@ def record_error(step: int, error: Exception, *, follows_restore: bool) -> None:
 
 
 def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) -> str | None:
-    """Return why `attempt` should pass over the state of `step`, if it should. `cause` is its ZRUN_RESTART_CAUSE."""
+    """Return why `attempt` should pass over the state of `step`, if it should. `cause` is its ZRUN_RESTART_CAUSE.
+
+    The previous attempt must have restored that state, and then failed in one of two ways before its first step: with
+    an error that the training has never raised otherwise, or with a hang or a lack of memory that is new too.
+    """
     fault = _fault_in(cause)
     if fault not in {FaultClass.CRASH, *_WITHOUT_EXCEPTION}:
         return None
@@ -65,6 +69,7 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
 
 
 def _fault_in(cause: str) -> str:
+    """Return the class of fault, such as `hang`, with which a restart's cause ends, or "" if there was no incident."""
     return cause.partition(": ")[2] if cause.startswith("incident") else ""
 
 

@@ -1,7 +1,18 @@
 """Finds the newest complete checkpoint that a framework wrote for the same training in an earlier attempt.
 
-Saves are recorded in the job's ledger, so nothing is added to the user's directories, other jobs' checkpoints are never
-picked up, and the output directory may change between attempts.
+Saves are recorded in the *ledger*, an append-only log in the run directory. So nothing is added to the user's folders,
+other jobs' checkpoints are never picked up, and the output directory may change between attempts.
+
+The file has two parts. `describe` identifies a call of `train()` or `fit()`, so that a later attempt can recognize it.
+`FrameworkCheckpoints` records and chooses that call's checkpoints. The ledger's entry for a checkpoint has:
+
+    path, step, stamp         where it is, its step, and the size and time of its last file
+    samples                   the position in the data, for a resume with another global batch
+    ranks, expendable_steps   the number of ranks, and how many steps may be lost to resume on another number
+    flags                     the changed `training` and `requires_grad` flags, which zrun restores
+    omitted, unsaved          the changed objects and tensors that the checkpoint lacks
+    extra                     it is an extra save
+    after_stop                zrun had `handed_over` a stop signal to the script's handler, which may save within a step
 """
 
 import ast
@@ -68,6 +79,9 @@ _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 """The ids of the trainings that this attempt has begun."""
 
 
+# Identifying a call
+
+
 def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
     """Describe the `train()` or `fit()` call that is on the stack."""
     frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
@@ -131,6 +145,9 @@ def _in_loop(frame: FrameType) -> bool:
     nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))
     loops = (node for node in nodes if isinstance(node, kinds))
     return any((loop.lineno, 0) <= call_end <= (loop.end_lineno or 0, loop.end_col_offset or 0) for loop in loops)
+
+
+# The checkpoints of a call
 
 
 class Format(NamedTuple):
@@ -203,10 +220,12 @@ class FrameworkCheckpoints:
         if (tracker := hooks.current()) is not None:
             tracker.set_up_passed()
         self._tracker = tracker if leader and not handed_over(self._rank) else None
+        """Gives access to the ledger. It is set only on the leader, so a test for None means "not the leader"."""
         self.format = checkpoints
         self.id = uuid.uuid4().hex
 
         self._newest: str | None = None
+        """An earlier attempt's newest checkpoint, which the warning names if this call starts over."""
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
         self._saved_after: dict[Path, int] = {}
@@ -219,9 +238,10 @@ class FrameworkCheckpoints:
         self._chosen: Entry | None = None
         self._is_loading = False
         self._chooses = False
+        """The source was chosen through this object, and not by ZrunCallback."""
         self._was_finished = False
         self._unasked: Path | None = None
-        """The file that marks a run which has continued without the user asking for that, if this is one."""
+        """A marker file, set if zrun has continued an old run without `--resume`. The training must be the same."""
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
         self._verifier = verifier_of(self._rank)
@@ -234,6 +254,8 @@ class FrameworkCheckpoints:
     @property
     def paths(self) -> list[Path]:
         return list(self._entries)
+
+    # Matching the call to an earlier training
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
         """On the leader: find the earlier training that `call` continues, take over its checkpoints, and record it."""
@@ -276,7 +298,7 @@ class FrameworkCheckpoints:
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
         """Warn if the settings differ from those of the interrupted training.
 
-        A difference ends a run that continues unasked.
+        If zrun has continued this run without `--resume`, a difference shows that guess to be wrong, and ends the job.
         """
         if not (edits := settings.differences(self._settings, now)):
             return
@@ -337,6 +359,8 @@ class FrameworkCheckpoints:
             return TrainingMatch.PRECEDES
         return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
 
+    # Listing and judging the checkpoints
+
     def select(self, state: Candidate | None = None, *, without: Container[Path] = ()) -> Selection:
         """On the leader: choose among this training's checkpoints, and zrun's own `state`. Raises OSError."""
         if self._tracker is None:
@@ -388,7 +412,7 @@ class FrameworkCheckpoints:
             return has_fixed_size(path)
 
     def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
-        """Return the checkpoint saved after the job's `step` and its terms, or None if a restart would not use it."""
+        """Return the checkpoint saved after the job's `step`, and how a restart would use it, if it would."""
         chosen = self._select_in_training()
         if chosen.path is None or self._rank.settings.resume == "never" or self._saved_after.get(chosen.path) != step:
             return None
@@ -448,6 +472,8 @@ class FrameworkCheckpoints:
         if status is None:
             return None
         return [status.st_size, status.st_mtime_ns]
+
+    # Resuming
 
     def propose(self, state: Candidate | None) -> tuple[Entry | None, str] | None:
         """On the leader: return the checkpoint to resume from, or None for zrun's `state`, and the reason.
@@ -579,6 +605,8 @@ class FrameworkCheckpoints:
                 f"the framework's checkpoint lacks changed buffers or per-rank values: {', '.join(chosen['unsaved'])}",
                 "Add ZrunCallback to the trainer's callbacks, which saves them.",
             )
+
+    # Recording saves
 
     def _changes(self) -> dict[str, Any]:
         """Return the ledger's fields that say what a checkpoint of this moment would omit."""

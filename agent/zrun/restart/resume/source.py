@@ -1,7 +1,10 @@
 """Chooses what a framework's training resumes from, and has all ranks agree on it.
 
-`choose_source` collects the candidates, and `chooser.choose` has the rules. Only ZrunCallback and Resumable choose
-among their sealed checkpoints themselves, because every rank verifies those, and they also work without zrun.
+`choose_source` collects the candidates. The framework's rank 0, the *leader*, proposes one by the rules of
+`chooser.choose`, and the others accept it if they can all see it.
+
+ZrunCallback and Resumable add checksums to their checkpoints, which makes them *sealed*. They choose among those
+themselves, because every rank verifies them, and because they also work without zrun.
 """
 
 import functools
@@ -62,15 +65,17 @@ class ResumeSource:
 @dataclass(frozen=True, slots=True)
 class _AgreedSource:
     checkpoint: Entry | None
+    """The record of the chosen checkpoint. None stands for zrun's state if that was offered, and else for no source."""
     reason: str = chooser.NEWEST
     unshared: bool = False
     """A checkpoint was passed over, because some rank does not see it."""
 
 
 def await_set_ups(world_size: int) -> None:
-    """Keep a renamed output folder from returning before every rank's set-up has looked for it. Collective.
+    """Wait for all ranks to finish their set-up, if zrun may have renamed the output folder for it. Collective.
 
-    Call it before creating FrameworkCheckpoints, unless the framework's ranks have just met, as Lightning's have.
+    zrun does that for a script that refuses to start while its folder exists. Creating FrameworkCheckpoints moves the
+    files back, so call this first, unless the framework has just synchronized its ranks, as Lightning has.
     """
     if retries.follows_refusal(env.get(env.RESTART_CAUSE)):
         _gather(None, world_size)

@@ -1,4 +1,8 @@
-"""Recognizes a new run's training as that of an unfinished run, whose output it would otherwise overwrite."""
+"""Recognizes a new run's training as that of an unfinished run, whose output it would otherwise overwrite.
+
+The launch cannot tell that, because only the running script knows its output folder and its model. So it leaves an
+*offer* in the run directory: a list of unfinished runs. Each run's *ledger*, its log of saves, describes its trainings.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path

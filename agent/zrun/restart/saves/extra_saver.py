@@ -11,9 +11,10 @@ from zrun.watch.steps.training import training_of
 
 
 class ExtraSaver(Saver):
-    """Saves only for a request, and only `after` another saver, whose guard and exchanges it shares.
+    """Has the framework save for a stop or a save request, `after` the saver of zrun's own state has saved.
 
-    That one's save counts, so a failure here is only a warning.
+    It shares that saver's error guard and its connections to the other ranks. zrun's state already serves the request,
+    so a failure here is only a warning.
     """
 
     acts_unasked = False

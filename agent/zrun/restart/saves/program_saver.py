@@ -1,4 +1,13 @@
-"""The saver for a program of which zrun keeps no state: every save is the program's own."""
+"""The saver for a program of which zrun keeps no state: every save is the program's own.
+
+A *program* is torchtitan, Megatron-LM, or a script with a save adapter. It makes *regular* saves by its own schedule,
+and *extra* ones when zrun forces it to. `SaveRequests` and the rank's `Training` call:
+
+    open               before the loop
+    save_by_schedule   after each step, for the regular save if that is due
+    save               right after that, for an extra save if zrun needs this step and the program has not saved it
+    close              after the loop
+"""
 
 import contextlib
 import time
@@ -62,10 +71,11 @@ class ProgramSaver(Saver):
         self._newest = ""
         """The path of the newest save."""
         self._unannounced = 0
-        """The step of the newest save, until that is on disk."""
+        """The step of the newest save, until that is on disk and the agent has been told. Otherwise 0."""
         self._regular: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
         self._has_timed = False
+        """The user has been told about timed saves."""
         self._write_s = 0.0
         """How long training has waited for the newest extra save."""
 
@@ -123,6 +133,7 @@ class ProgramSaver(Saver):
         job_step = self._training.step
         rank.boundary = job_step
         is_timed = self.timer.due(job_step)
+        # An earlier attempt raised after this step. A save here lets further retries begin just before the error.
         is_retry = job_step == rank.settings.save_at
         is_requested = request is not StopKind.NONE
         if not (is_requested or is_timed or is_retry):
@@ -168,6 +179,7 @@ class ProgramSaver(Saver):
         )
 
     def _replace_extra(self) -> None:
+        """Delete the extra saves that the newest regular save makes needless, once that is on disk."""
         if self._regular is not None and not self._adapter.is_writing():
             path, step = self._regular
             self._regular = None

@@ -1,9 +1,14 @@
 """The protocol by which zrun has a program run its own save. Format, place and resume stay the program's.
 
-Such an extra save must leave the user's checkpoints as they would be under torchrun. A StagedSaves adapter writes it
-under a hidden name, where it meets no other checkpoint and no rotation (staging.py). Any other adapter writes where it
-likes, behind a shield (shield.py). Either way it is recorded, so that later rotations leave it out, and it replaces the
-previous one (extra_saves.py).
+Such an extra save must leave the user's checkpoints as they would be under torchrun. In particular, it must not make
+the program's *rotation*, which keeps only the newest few, delete one. `save_extra` has two ways:
+
+- *Staged*, for a StagedSaves adapter. The program writes to a hidden folder, which zrun *publishes* by renaming it.
+  zrun calls `place`, `write`, `facts`, `make_newest` and `published`, in this order.
+- *Shielded*, for any other adapter. The program writes where it likes, while a `Shield` keeps the files that it deletes
+  or overwrites, so that they can be put back.
+
+Either way the save is recorded, so that later rotations leave it out, and it replaces the previous extra save.
 """
 
 import contextlib
@@ -24,6 +29,7 @@ from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.sigterm import EndedByAgent
 
 OnAnyRank = Callable[[bool], bool]
+"""A collective that returns whether any rank has passed True. It also serves as a barrier."""
 NOT_SAVED: Final = "the program did not save"
 
 
@@ -124,7 +130,7 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Extra
     rank = current_rank()
     extras = extra_saves_of(rank)
     with in_phase(rank, Phase.SAVE), _without_making_room():
-        shield = Shield(extras, forced=True)  # before the meeting, while no rank has begun to write
+        shield = Shield(extras, forced=True)  # before the barrier, while no rank has begun to write
         requested = on_any_rank(extras.serves_user())
         if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
             return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
@@ -133,7 +139,10 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Extra
 
 @contextlib.contextmanager
 def _without_making_room() -> Iterator[None]:
-    """On a full disk, zrun's exact state must not give way to an extra save."""
+    """Suspend the rule that zrun deletes its own checkpoints when a write of the script finds the disk full.
+
+    zrun's exact state is worth more than an extra save.
+    """
     holders = [*room.holders]
     room.holders.clear()
     try:
@@ -172,12 +181,13 @@ def _save_staged(
             staging.abandon()
             return ExtraSaveOutcome(problem=problem)
 
+    # A node that does not share the folder with rank 0 renames its own part.
     has_published = leads or staging.publish_own(step, requested=requested)
     if has_published:
         staging.clean_up()
-    on_any_rank(has_published)  # only a meeting: all files now have their final names
+    on_any_rank(has_published)  # only a barrier: all files now have their final names
     problem = problem_of(follow_up)
-    on_any_rank(has_published)  # another meeting: no rank adds to it any more
+    on_any_rank(has_published)  # another barrier: no rank adds to the save any more
     if has_published:
         extra_saves_of(rank).record_follow_up(staging.target)
         supersede(adapter, staging.target, step)
@@ -204,7 +214,8 @@ def _save_shielded(
         return ExtraSaveOutcome(problem=problem or undo_problem)
 
     problem = problem_of(shield.release)
-    # Any other name may be that of the program's only checkpoint, or of the folder with all of them.
+    # A recorded save is deleted later, so record only a path with the step in its name. Any other may be the program's
+    # only checkpoint, or the folder with all of them.
     is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
     if is_of_step and (leads or _is_of_rank(path, step)):
         with contextlib.suppress(OSError):  # it is not a file that this rank can see

@@ -19,6 +19,9 @@ def choose_interval(write_s: float, *, blocks: bool = False) -> float:
 
     A write may take a tenth of the time, or a hundredth if it `blocks` the training. The limits override that, except
     that the storage always rests for as long as it has worked.
+
+    In the background, a write of 10 s gives the shortest interval, one of 60 s gives 600 s, and one of 1,000 s gives
+    2,000 s.
     """
     factor = _BLOCKING_FACTOR if blocks else _BACKGROUND_FACTOR
     interval_s = min(LONGEST_S, max(SHORTEST_S, factor * write_s))

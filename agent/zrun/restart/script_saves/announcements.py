@@ -1,4 +1,14 @@
-"""Tells the agent when a save of the script's own is on disk, and on what terms a restart would use it."""
+"""Tells the agent when a save of the script's own is on disk, and whether and how a restart would use it.
+
+The job's resume point comes from these reports. A script does not say when a save is complete, so `Announcer` infers
+that from rank 0's entries in the *ledger*, the job's log of the script's saves:
+
+    stepped     the first step is complete
+    written     the script writes a file; all files between two steps form one save
+    continued   a further step is complete, so the save is *finished*, unless a thread is still writing it
+
+An *export* is a save with weights, but without the optimizer's state.
+"""
 
 import atexit
 import os
@@ -36,7 +46,18 @@ _MAX_AWAITED: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class SaveTerms:
-    """How a restart would use a save. ScriptSave in wire/report.py describes the fields."""
+    """How a restart would use a save.
+
+    Attributes:
+        resumable: zrun knows a way to make the script load it.
+        how: That way, in words.
+        arguments: A suggestion for `restart.args`, if zrun knows no way.
+        lacks: What the save is known not to restore.
+        is_export: It has no optimizer state.
+        lead: It is preferred to zrun's state if it is newer by more steps than this. None if that is never certain.
+        origin: A checkpoint from before this job, which the script has read before its first step.
+
+    """
 
     resumable: bool = True
     how: str = ""
@@ -56,7 +77,8 @@ def announce(
     """
     if rank.rank == 0 and rank.heartbeat is not None:
         obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
-        # A captured loop may be refused at the very stop. The agent waits only if the ranks no longer obey by then.
+        # Ranks that obey save requests need no wait. But zrun may find only at the stop that it cannot save a captured
+        # loop, so `next_s` stays for that case.
         is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
         if (obeys and not is_captured) or sigterm.scripts_handler(signal.SIGTERM):
             next_s = 0.0
@@ -73,7 +95,7 @@ class FrameworkTerms:
 
     def __init__(self, _rank: RankContext) -> None:
         self.judge: Callable[[int], tuple[Path, SaveTerms] | None] | None = None
-        """Takes the job's step of a save. Returns the checkpoint in it that a restart would use, if there is one."""
+        """Set only under a framework. Takes the step of a save, and returns the checkpoint that a restart would use."""
 
 
 class Announcer:
@@ -137,6 +159,7 @@ class Announcer:
                 continue
             self._judged.add(save.id)
             if save.state_files and not training_of(self._rank).announces_saves:
+                # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
                 self._finished(narrow(save, recent))
 
         awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]

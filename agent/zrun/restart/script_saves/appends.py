@@ -1,8 +1,14 @@
 """Reports the data files that a script appends to, since a restart would append the same rows again.
 
-Logs are not data, and a file that the script has emptied or deleted first holds the rows of one attempt only.
-A file that is open for writing in another way, such as a database, may or may not get its rows twice. If the job takes
-no steps, it is noted in the ledger, and a restart names it in a warning.
+There are two cases, with different results:
+
+- Python opens a file for appending. `on_event` sends the agent an APPENDS event with the file's size. It also says
+  whether the script has emptied or deleted the file first, in which case that holds the rows of one attempt only.
+- A file is open for writing in another way, such as a database in native code, and may or may not get its rows twice.
+  `poll` notes it in the *ledger*, the job's log of the script's files. If the job takes no steps, `warn_of_rerun` names
+  it in the next attempt.
+
+Logs are not data, and are left out of both.
 """
 
 import os
@@ -32,9 +38,9 @@ _POLL_S: Final = 0.2
 
 
 class Appends:
-    """Finds such files in two ways: `on_event` sees those that Python opens, and `poll` those of native code.
+    """Finds such files in one rank.
 
-    `on_event` is a listener of the tracker. It also passes each opening of a metrics file to `on_metrics`.
+    `on_event` gets each of the script's file operations. It also passes each opening of a metrics file to `on_metrics`.
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[FileEvent], None]) -> None:
@@ -43,13 +49,16 @@ class Appends:
         self._on_metrics = on_metrics
         self._poll_at = 0.0
         self._known: set[str] = set()
-        """The names of the files that Python has opened to append to them, or that were found open."""
+        """The base names of the files that either method has seen, which `poll` therefore skips."""
         self._own_dirs = list_own_folders()
         self._reported: set[str] = set()
+        """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
         self.emptied: set[str] = set()
         """The real paths that the script has overwritten or deleted."""
 
     def on_event(self, event: FileEvent) -> None:
+        # For an overwrite or a removal, this is already the real path, `event.path`. Otherwise it is as the script
+        # spelled it.
         name = str(event.name)
         opens = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
         if opens and is_metrics(name) and not name.startswith(self._own_dirs):
@@ -69,7 +78,10 @@ class Appends:
                     )
 
     def poll(self, at_boundary: bool) -> None:
-        """Until the first step, look for files that are open for writing. Native code raises no audit event."""
+        """Until the first step, look for files that are open for writing. Native code raises no audit event.
+
+        Only zrun's watcher thread looks. `at_boundary` marks a call from the training thread, after a step or a phase.
+        """
         began = time.monotonic()
         if at_boundary or began < self._poll_at:
             return

@@ -1,4 +1,10 @@
-"""Keeps track of the extra saves: the checkpoints that a program has written only because zrun asked for them."""
+"""Keeps track of the extra saves: the checkpoints that a program has written only because zrun asked for them.
+
+They must neither count towards the program's *rotation* (its limit on the number of checkpoints) nor pile up. So
+`record` enters each in the *ledger*, the job's log of saves, and the hooks on a rotation skip a path that is `in`
+ExtraSaves. Once a newer checkpoint is complete, `superseded_by` lists the needless extra saves, and `delete` removes
+them.
+"""
 
 import glob
 import hashlib
@@ -121,7 +127,11 @@ class ExtraSaves:
     # Who has asked
 
     def take_request(self, step: int) -> bool:
-        """Call on rank 0 for a request to save the job's `step`. Returns whether it is the user's."""
+        """Call on rank 0 for a request to save the job's `step`. Returns whether it is the user's.
+
+        The supervisor requests saves too, and marks its own requests with a file. Only the user's saves are kept for
+        good.
+        """
         if step != self._request_step:
             self._request_step = step
             self._from_user = not _take_supervisors_mark()
@@ -129,7 +139,10 @@ class ExtraSaves:
         return self._from_user
 
     def serves_user(self) -> bool:
-        """Return, once, whether the save of this step is for the user's request, which may have had to wait."""
+        """Return whether this step's save answers an open request of the user's, and close that request.
+
+        A request from an earlier step still counts, unless the present save is for a stop.
+        """
         is_new = self._request_step == training_of(self.rank).step
         order = self.rank.stop_request()
         is_for_stop = order is not None and order.kind is StopKind.STOP
@@ -320,6 +333,7 @@ def _is_empty_prefix(url: str) -> bool:
 
 
 def _is_unchanged(entry: Entry) -> bool:
+    """Return whether the stamp still fits. A remote save and another rank's have no stamp to check."""
     if entry["stamp"] is None:
         return is_remote(entry["path"]) or os.path.lexists(entry["path"])
     inside, size, modified_ns = entry["stamp"]

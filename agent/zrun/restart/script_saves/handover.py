@@ -3,6 +3,15 @@
 zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So resume_option.py lists
 candidate values, and each attempt tries one. If the script does not resume with it, the attempt ends with a *refusal*,
 an error that has zrun restart it with the next value. An *export* is a save without the optimizer's state.
+
+With a resume option, an attempt calls `checkpoint_for_option`, `choose` and `filled` while the script parses its
+arguments. Later it calls `refusal` if the script ends without a step, or `refusal_of_ignored` if it trains without
+loading. The next attempt learns the outcome from the *ledger*, the job's log of saves, whose `entries` include:
+
+    option          zrun has filled in the option
+    option-failed   the script has not resumed with that value
+    stepped         the script has completed a step
+    training        the script has called Trainer or Lightning
 """
 
 import re
@@ -69,6 +78,8 @@ class Handover:
         self.suggestion = ""
         """What `restart.args` might be, if the script's options tell."""
         self._filled = ""
+        """The option as zrun has filled it in, such as `--resume out/last.pt`. Empty if it has not, or that has failed.
+        """
         self._try = Try(0, last=True)
         self._count = 0
         """The number of candidate values, of which `_try` is this attempt's."""
@@ -161,7 +172,11 @@ class Handover:
         return is_export and any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
 
     def _has_state_left(self) -> bool:
-        """Whether zrun's state has given way to the save, and all attempts since then have failed to load that."""
+        """Whether the job can fall back to zrun's own state.
+
+        It can if zrun has passed over that state for a newer save of the script, and every attempt since has failed to
+        load the save.
+        """
         attempts = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
         failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == "option-failed"}
         return bool(attempts) and failed_attempts.issuperset(range(max(attempts) + 1, self._rank.attempt))
@@ -245,6 +260,8 @@ class Handover:
         self._ledger.append("option-failed")
         self._filled = ""
         return error
+
+    # Advice for the user
 
     def _ask_for_arguments(self) -> str:
         """Give no example, because every value that zrun can think of has failed."""

@@ -2,6 +2,11 @@
 
 Python's audit events cover everything that is opened, renamed or deleted from Python. Writers and readers in native
 code (torch.save, safetensors) are reported by native_files.py.
+
+The *tracker* records the script's saves in the *ledger*, a log that later attempts read, and protects earlier saves.
+This module also creates the process's one tracker, and has the functions through which other code reaches it. They call
+it under `tracker.guard`, which turns an error of zrun's into a warning, and `tracker.paused()`, which keeps zrun's own
+file operations from being reported.
 """
 
 import os
@@ -53,6 +58,9 @@ def installed() -> Tracker | None:
     return _installed[0] if _installed else None
 
 
+# Creating the tracker
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     try:
         _install(patches, rank)
@@ -99,6 +107,9 @@ def _install(patches: Patches, rank: RankContext) -> None:
         patches.listen(_audit)
 
 
+# What other code tells or asks the tracker
+
+
 def session_begins() -> None:
     """Call before a Session takes over. It counts the steps itself, so the ledger will have none."""
     if (tracker := current()) is not None:
@@ -130,7 +141,11 @@ def refusal(error: BaseException | None) -> BaseException | None:
 
 
 def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException | None:
-    """Return a refusal if the script's end may be due to its output folder or to its resume option."""
+    """Return a *refusal* if the script's end may be due to its output folder or to its resume option.
+
+    That is an error which has zrun restart the script with the folder renamed, or with another value for the option. An
+    error that the script has also raised after training is its own bug, and leads to no refusal.
+    """
     resumption = tracker.resumption
     failure = error if error is not None and exit_code_of(error) else None
     if failure is not None and own_errors.is_recorded(tracker.entries, failure):
@@ -148,6 +163,9 @@ def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
     if (tracker := current()) is not None and (path := real_path(checkpoint)):
         with tracker.guard, tracker.paused():
             tracker.resumption.expect(path, reload)
+
+
+# File operations
 
 
 def report(event: FileEvent) -> None:

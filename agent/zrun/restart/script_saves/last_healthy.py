@@ -33,7 +33,8 @@ class _Choice:
 def _choose(saves: Mapping[Path, SaveId | None], bad_step: int) -> _Choice:
     """Choose the newest save before `bad_step`, and also the one before it if the newest may hold bad weights.
 
-    A save of the step just before may: another rank's bad loss shows in this rank's only one update later.
+    Another rank's bad loss shows in this rank's loss only one update later. So if step 101 is bad here, the save of
+    step 100 may be bad too. It is kept together with the previous save, which is the one that the verdict names.
     """
     earlier_saves = {save for save in saves.values() if save is not None and save.step < bad_step}
     if not earlier_saves:

@@ -1,4 +1,9 @@
-"""Finds the newest complete checkpoint that the script saved in an earlier attempt, and moves a cut-off one aside."""
+"""Finds the newest complete checkpoint that the script saved in an earlier attempt, and moves a cut-off one aside.
+
+A `Save` is all the files that the ranks wrote between two steps. Its `state_files` are those with training state, and
+`holds` says for each whether zrun saw weights or an optimizer in it. It is `finished` if the training went on after it,
+and `damaged` if a state file was later replaced or removed. An *export* has weights, but no optimizer state.
+"""
 
 import contextlib
 import os
@@ -60,9 +65,10 @@ def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
 
 
 def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
-    """Leave out what follows the last checkpoint, such as the final model. It may lie elsewhere, or be cut off.
+    """Return the save without the files that merely follow its checkpoint, such as the final model.
 
-    Intact files stay unless the others hold the training, because only some saves may include the optimizer.
+    If the other files are known to hold the weights and the optimizer, all such files are left out. Otherwise only the
+    truncated ones are, because an intact one may be an optimizer's state that only some saves include.
     """
     extras = set(extra_files(save, saves))
     if not extras:
@@ -76,7 +82,13 @@ def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Return the newest complete save among those that hold the most of the training.
 
-    A copy of the best model is taken only if there is no other save.
+    Each save is first reduced to the files of its checkpoint. Then these saves drop out, in this order:
+
+    1. Those that are damaged.
+    2. Those that are known to hold less than another, such as an export beside a full checkpoint.
+    3. Copies of the best model, whose names OCCASIONAL matches, unless there is nothing else.
+    4. Those with a file that is missing or truncated.
+    5. Those that are much smaller than the largest, and so are probably exports too.
     """
     saves = [narrow(_without_extras(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
@@ -126,6 +138,12 @@ def _size(save: Save) -> float:
 
 
 def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
+    """Work out what a script would want to be given for this save. For example:
+
+    files of the save                                `path`            `number`
+    out/ckpt-20.pt, beside other saves               out/ckpt-20.pt    20
+    out/step-20/model.pt, out/step-20/optimizer.pt   out/step-20       20
+    """
     files = save.state_files
     tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
     folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
@@ -159,6 +177,7 @@ def _main_file(save: Save) -> Path | None:
     holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
     everything = reduce(or_, (holds.get(path, 0) for path in files))
     full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    # Names that differ only in a number, such as rank0.pt and rank1.pt, have the same pattern.
     if not full_files or len(set(map(pattern, full_files))) < len(full_files):
         return None
     return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
@@ -177,6 +196,9 @@ def _number(names: list[str], step: int) -> int | None:
 
     first_numbers = next(filter(None, numbers_by_name), [])
     return first_numbers[0] if len(first_numbers) == 1 else None
+
+
+# Moving a cut-off save aside
 
 
 def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:

@@ -1,4 +1,8 @@
-"""Reports the files that native code or another process reads or writes, which raises no Python audit event."""
+"""Reports the files that native code or another process reads or writes, which raises no Python audit event.
+
+It wraps `torch.save`, safetensors and `dcp.async_save`, and tells the *tracker*, which records the script's saves for a
+restart. A wrapper also sees the saved value, so it can say whether the file `holds` weights or an optimizer's state.
+"""
 
 import os
 from collections.abc import Callable, Generator
@@ -62,6 +66,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     value, file = map(arguments.get, names)
     write = partial(original, *args, **kwargs)
     if isinstance(file, str | os.PathLike):
+        # If the disk is full, zrun frees the space that it holds there, and the write is repeated.
         write = partial(room.retrying, write, file)
 
     tracker = hooks.current()
@@ -75,6 +80,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
 
 def _report_save(tracker: Tracker, value: object, file: object) -> None:
     path = real_path(file) or real_path(getattr(file, "name", None))
+    # A stream without a name may be a member of a zip file that this thread has just created.
     archive = tracker.rank.part(Archives).behind(file) if path is None else None
     if archive is not None:
         path = archive.path

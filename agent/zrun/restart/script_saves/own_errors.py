@@ -2,6 +2,8 @@
 
 A restart may reach the same bug before its first step, as when the bug follows the training loop. Such an error says
 nothing against the resume option or the output folder, so zrun tries no other value and renames nothing.
+
+The errors are kept in the *ledger*, the job's log of saves, which later attempts get as `entries`.
 """
 
 import hashlib

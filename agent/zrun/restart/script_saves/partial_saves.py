@@ -1,7 +1,8 @@
 """Keeps an incomplete extra save from being taken for a checkpoint, on storage that cannot rename a folder.
 
-Such a save gets its name, and loses it, file by file. For that time, a manifest of its files lies in a hidden folder
-that the ledger names. Whoever finds a manifest there removes the save, if it is a part of those files and nothing else.
+There, a save is moved into place, or deleted, file by file, and a kill can leave a part of it. So `changing` first
+writes a manifest of its files to a hidden `scratch` folder. The next attempt calls `remove_partial` for that folder,
+which removes the save if it has only some of the listed files, and no others.
 """
 
 import json

@@ -24,6 +24,7 @@ def extra_arguments(rank: RankContext) -> list[str]:
         return []
 
     env.put(env.RESTART_ARGS_DECIDED, "1")
+    # The checkpoint is withheld if zrun is going to restore the script's loop itself.
     if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
         return []
     arguments = _on_this_node(rank)
@@ -44,6 +45,7 @@ def _on_this_node(rank: RankContext) -> list[str]:
     words = list(rank.settings.restart_args)
     tracker = hooks.current()
     names_checkpoint = any(map(latest.PLACEHOLDER.search, words))
+    # `committed` is the step of zrun's own newest checkpoint, which is reason enough for a flag like `--resume`.
     if rank.settings.committed is not None and not names_checkpoint:
         return words
     if tracker is not None:

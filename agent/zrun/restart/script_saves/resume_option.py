@@ -3,6 +3,17 @@
 The script's arguments are parsed as always. The option's own action is then called with one of a few candidate values,
 so converters and custom actions apply. Of what the user has given it, only the path of a starting point is replaced.
 In any doubt the script runs as it was started, and the `checkpoint-not-resumed` risk suggests `restart.args`.
+
+`find_option` recognizes the option by its name and help, and `values_for` lists the candidate values:
+
+    a flag `--resume`                    the flag alone
+    `--resume` with the choices 0 and 1  1
+    `--resume-step` of type int          the number in the checkpoint's name
+    `--resume` that takes a string       the checkpoint's path, its main file, its folder, then `latest`
+
+The `Handover` knows the newest checkpoint and the values that earlier attempts have tried, and so chooses this
+attempt's value. A *starting point* is a path that the user has given the option, such as that of another job's
+checkpoint.
 """
 
 import argparse
@@ -30,6 +41,7 @@ _OFF: Final = ("0", "false", "no", "n", "off")
 _UNSET: Final = (*_OFF, "-1", "none", "never")
 _ZERO_OR_ONE: Final = re.compile(r"\b0\b.*\b1\b|\b1\b.*\b0\b|whether")
 _ANY_CHECKPOINT: Final = Checkpoint(attempt=1, step=1, path="path", folder="folder", file="file", number=1)
+"""A dummy, for asking whether an option has any candidate values before there is a checkpoint."""
 _KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
 
 
@@ -119,6 +131,9 @@ def _is_part(words: list[str], command_line: list[str]) -> bool:
     return bool(words) and all(word in rest for word in words)
 
 
+# Recognizing the option
+
+
 def find_option(parser: argparse.ArgumentParser, namespace: Any, command_line: Sequence[str]) -> argparse.Action | None:
     """Return the parser's only resume option, if the user has left it unset or given it a starting point."""
     options = [action for action in parser._actions if action.option_strings]  # noqa: SLF001 - no public list
@@ -161,6 +176,9 @@ def _resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
 def _is_unset(action: argparse.Action, namespace: Any) -> bool:
     value = getattr(namespace, action.dest, None)
     return not value or str(value).lower() in _UNSET
+
+
+# Its candidate values
 
 
 def _switch_on(action: argparse.Action) -> str | None:

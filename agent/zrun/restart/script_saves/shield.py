@@ -2,6 +2,10 @@
 
 A save that zrun *forces* through a user's adapter runs the program's own code, which may rotate out a checkpoint that
 would otherwise have stayed. zrun cannot prevent that, so it keeps such files and puts them back.
+
+The caller runs the save inside `Shield.watching`, and then calls `release`, or `undo` if a forced save has failed.
+Throughout, `path` is where the program has a file, and `place` is where zrun holds it. Both go to the *ledger*, the
+job's log of saves, from which `put_back_all` finishes the work after a kill.
 """
 
 import hashlib
@@ -53,6 +57,7 @@ class Shield:
         self._kept: set[Path] = set()
         """The extra saves among them that someone has changed, and that zrun must not delete."""
         self._renamed: set[Path] = set()
+        """The held paths that the program has only renamed. They are not lost, so `release` does not put them back."""
         self._created: list[Path] = []
 
     @contextmanager
@@ -169,6 +174,9 @@ _noted: set[Path] = set()
 """The places that are in the ledger. A program may list its folder after every step."""
 
 
+# In the next attempt
+
+
 def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
     """Finish what a kill has interrupted. Call on every rank before the script starts.
 
@@ -219,6 +227,7 @@ def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
     What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank.
     """
     replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
+    # Only one rank can create the folder, and `lstat` raises if another has already put the file back.
     replaced.mkdir()
     place.lstat()
     kept_files.put_back(place, path, [aside or replaced / path.name])

@@ -4,6 +4,19 @@ Until an attempt has read a checkpoint of an earlier attempt, those files are pr
 deleted. Earlier metrics files are preserved in any case. Scripts that use Session are not tracked.
 
 resumption/ decides whether the attempt has resumed. The tracker also tells the verifier when the script saves.
+
+The tracker writes the *ledger*, an append-only log in the run directory, from which later attempts learn of the saves.
+A *save* is all the files that the ranks write between two steps. A save after step 100 may leave these events:
+
+    made        the script creates out/step-100
+    written     it writes out/step-100/model.tmp
+    moved       it renames that to model.pt
+    removed     it deletes out/step-50/model.pt
+    continued   step 101 is complete, so this rank's save must be over
+
+A file's `Kind` is STATE for training state, AUXILIARY for a file that accompanies a checkpoint, or OTHER. OTHER is 0,
+so `if kind` asks whether the file is part of a save. `in_place` means that a file is about to be overwritten, rather
+than unlinked, so that a hard link would not preserve it.
 """
 
 import os
@@ -57,6 +70,14 @@ class Tracker:
     """Passes the script's file operations to its `listeners`, of which it is one itself. Any thread may report one.
 
     The files of an extra save that is written under a hidden name are recorded under their final names.
+
+    It also owns the other parts that follow the script's files:
+
+        handover     passes a restarted script its checkpoint
+        resumption   decides whether the script has loaded it
+        output       renames an output folder whose existence makes the set-up fail
+        appends      reports the data files to which a restart would append the same rows
+        open_save    shows the agent that a save is in progress
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
@@ -332,6 +353,7 @@ class Tracker:
                     self.ledger.append("continued", step=step)
 
     def _current_save(self) -> SaveId | None:
+        """Return the save whose weights a file written now would hold, or None if that is unknown."""
         if not self.resumption.stepped:  # it has the weights that the script has just loaded
             return self.resumption.loaded_save
         return SaveId(self.rank.attempt, self._training.step) if self._training.in_training_thread() else None
@@ -395,6 +417,7 @@ class Tracker:
         return copy
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
+        """While the loss is not finite, preserve the last save from before that, if the operation would destroy it."""
         if self._last_healthy.is_needed and self._is_tracked(root):
             saves = {path: file.save for path, file in self.earlier.items()} | self._written
             self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)

@@ -9,7 +9,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _WRITTEN: Final = "written-uncounted"
-"""A ledger event: the script has written `path` after a backward pass, and before any counted step."""
+"""An event in the job's log of saves: the script has written `path` after a backward pass, but before any step."""
 _MAX_FILES: Final = 1000
 
 
@@ -32,6 +32,7 @@ class UncountedSaves:
     def on_event(self, event: FileEvent) -> None:
         if self._training.step:
             return
+        # Early passes are backward passes before any counted step.
         if self._training.protection.has_early_passes:
             if event.operation in {Operation.WRITE, Operation.MOVE}:
                 self._record(str(event.target or event.path))

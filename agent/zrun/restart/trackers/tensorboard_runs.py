@@ -62,11 +62,15 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class _Purger:
-    """Marks a restart for TensorBoard's Python readers. Its default loader drops overwritten points by itself.
+    """Writes a marker after a restart, with which TensorBoard's Python readers hide the points of the lost steps.
 
-    The marker hides all tags from one step on, but tags may count from 0 or 1, or count epochs or tokens. So each
-    attempt records the largest lead of a logged step over Session's. No point logged up to the resumed step lies beyond
-    that step plus the lead.
+    TensorBoard's default loader drops overwritten points by itself. The marker hides all tags from one step on, but a
+    script may count from 0 or 1, or count epochs or tokens. So each attempt records the largest *lead*, the logged step
+    minus zrun's step. After a resume from step 100:
+
+        lead -1 (the script counts from 0)   the marker hides the points from 100 on
+        lead 0                               the marker hides the points from 101 on
+        lead _OTHER_UNIT                     there is no marker, because it could hide valid points
     """
 
     def __init__(self, module: ModuleType, rank: RankContext) -> None:

@@ -1,4 +1,9 @@
-"""Samples the state and the learning rates of optimizers, and says how they differ after a resume."""
+"""Samples the state and the learning rates of optimizers, and says how they differ after a resume.
+
+The verifier calls `take` at a save or after zrun's restore, and one of the two `compare_with_*` functions when the
+resumed training continues. Those return the risks that they find, or `Agreed`, or nothing if they cannot tell. An
+*engine* is a wrapper, such as DeepSpeed's, that owns the real optimizer and may keep *master* copies of the weights.
+"""
 
 import math
 from collections.abc import Iterable
@@ -63,10 +68,14 @@ def _is_blank(sample: Sample) -> bool:
 
 
 def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has_final_rates: bool) -> list[Result]:
-    """Compare the optimizers that have `stepped`, or else all of them, with their sample from a save.
+    """Compare the live optimizers with their sample from a save.
 
-    Unless the sample `is_own`, it is another rank's, and may be of another shard. Unless it `has_final_rates`, a
-    scheduler may have stepped after it.
+    Args:
+        recorded: The sample from the save.
+        stepped: The optimizers that zrun has seen step. If they do not match, all those of the process are tried.
+        is_own: This rank has taken the sample. Another rank's may be of another shard, and so may rightly differ.
+        has_final_rates: The sample was taken when training continued, so no scheduler has stepped after it.
+
     """
     if _is_blank(recorded):
         return []
@@ -94,7 +103,11 @@ def _has_only_empty_shards(optimizers: list[Any]) -> bool:
 
 
 def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks: bool) -> list[Result]:
-    """Compare the optimizers with their sample from zrun's restore. Only the start hooks must not change them."""
+    """Compare the optimizers with their sample from zrun's restore.
+
+    A difference is a risk only `after_hooks`, that is, just after a framework's hooks for the start of training. At any
+    later point, the script's loop may have changed the optimizers on purpose.
+    """
     differences = _differences(recorded, take(optimizers, None))
     if _is_blank(recorded) or (Risk.OPTIMIZER_DIFFERS in differences and not after_hooks):
         return []

@@ -1,4 +1,4 @@
-"""What a resume from each save is compared with: one small file per save and rank, next to the node's ledger.
+"""What a resume from each save is compared with: one small file per save and rank, in the run directory.
 
 A script may change its weights between a save and the next step, as it does when it saves while averaged weights are
 swapped in. Training continued from the changed weights, so those are the reference.

@@ -1,4 +1,10 @@
-"""Compares the steps that a resume repeats with their records from an earlier attempt, and says what that means."""
+"""Compares the steps that a resume repeats with their records from an earlier attempt, and says what that means.
+
+If a job saves at step 100 and fails at step 140, the restart repeats the steps from 101 on, which should go as before.
+Two records show whether they do. A `StepRecord` has values that were measured in the first steps after the save, such
+as the loss. A `RankRecord`, the *record of batches*, has the samples of each step, and in `passes` a list for each
+step: [the number of the loader's pass, the dataset's length, the number of ranks].
+"""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -39,11 +45,14 @@ _LOSS_HINT: Final = (
 class RepeatedSteps:
     """Follows one rank after a resume from step `resumed`, until the first difference.
 
-    `records` are what an earlier attempt has measured. The indices of a DataLoader's samples come from the record of
-    batches, of the first of `attempts` that has trained on. Reading that is slow, so later steps are compared in runs
-    that double in length. The indices are no longer compared once they cannot tell: after a change of the dataset's
-    length or of the number of ranks, or if a step's record has more or less than its batch, as with a prefetcher.
-    A stream's content takes the place of the indices, as far as `RepeatedStream` takes it for evidence.
+    Before each update, the verifier asks `is_due`, and if so calls `compare_until`. `records` has the earlier
+    measurements. The earlier samples come from the first of `attempts` that has taken the step after `resumed`. Reading
+    the record of batches is slow, so the distance from the resume doubles between comparisons, as in steps 103, 106,
+    112 and 124.
+
+    Samples are compared by their indices, or in a stream by digests of their content. That ends once it can prove
+    nothing: after a change of the dataset's length or of the number of ranks, or if a step's record has more or less
+    than its batch, as with a prefetcher.
 
     A subclass chooses the `tolerances`, and what a comparison means, in `judge`.
     """
@@ -165,6 +174,8 @@ class RepeatedSteps:
             for step, loader_pass in batches.passes.items()
             if step > first and loader_pass == batches.passes.get(first)
         ]
+        # The first step's record may also have batches that the script has read only to skip them, so take just its
+        # end.
         used_samples = set(batches.used_in(first)[-len(self._batches.used_in(first)) :]).union(
             *map(batches.used_in, later_steps)
         )
@@ -188,6 +199,7 @@ class ScriptSteps(RepeatedSteps):
         super().__init__(rank, resumed, records, attempts)
         self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
         self._knows_draws = len(records) > 1
+        """It takes two recorded steps to see which generators the script draws from."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
         has_loss = Part.LOSSES in comparison.compared

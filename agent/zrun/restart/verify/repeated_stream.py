@@ -38,6 +38,7 @@ class RepeatedStream:
             return None
         if step == self._last_step and now[: len(before)] == before:  # the fault came between its micro-batches
             return before, before
+        # Compare only the ends, because an attempt's first step may also have read the batches that it skipped.
         if now[-len(before) :] == before[-len(now) :]:
             self._exact_pass = self._passes[step]
             return before, now

@@ -21,13 +21,18 @@ _RATES_FILE_BYTES: Final = 1 << 20
 
 
 class StepRecorder:
-    """Records the measurements of each step, which are numbers or one-element tensors.
+    """Records the measurements of each step, such as its loss, so that a restart can compare the steps that it repeats.
 
-    Those of a device are written once they have reached the host.
+    The values are numbers or one-element tensors. Those of a device are written once they have reached the host. Each
+    rank has up to three kinds of file, of limited size:
 
-    The steps after a checkpoint have a file of their own, or those after the frequent snapshots would displace them.
-    The files' names have a checksum of whatever legitimately changes a step, so such steps are never compared. With a
-    `storage` thread, the training does not wait for a run directory that has stalled.
+        rank-0.CRC.saved    the steps after a checkpoint
+        rank-0.CRC.recent   other steps, such as those after the frequent snapshots, which would displace the former
+        rates-rank-0.CRC    the learning rates
+
+    CRC is a checksum of the settings that rightly change a step, such as the number of ranks. So an attempt with other
+    settings finds nothing to compare. With a `storage` thread, the training does not wait for a run directory that has
+    stalled.
     """
 
     def __init__(self, rank: RankContext, storage: StorageThread | None = None) -> None:

@@ -1,4 +1,17 @@
-"""Checks that a restarted script goes on with the weights, optimizer state and data that it had when it saved."""
+"""Checks that a restarted script goes on with the weights, optimizer state and data that it had when it saved.
+
+A *digest* has a few sampled values of each weight. A *reference* is a file with the digest and a sample of the
+optimizers at one save. For a checkpoint of the script's after step 100, the order is:
+
+    attempt 1   at the save           saving writes the reference
+                before update 101     _close adds what the script has changed since the save
+                in steps 101 to 103   _follow_step records values such as the loss
+    attempt 2   in the set-up         expect names the checkpoint, or look_for_resume has it found from the reads
+                before update 101     _check compares the weights and the optimizers with the reference
+                from step 101 on      _follow_step compares the repeated steps with their records
+
+The weights are not `comparable` during the capture of a CUDA graph, or if zrun's hook may run after the update.
+"""
 
 import time
 import weakref
@@ -81,10 +94,17 @@ class Verifier:
         self._is_recording = False
         """Some measurements may not have reached the host yet."""
         self._round_began = 0
+        """Where the present round of optimizers began, in the count of all their `step()` calls.
+
+        If A, B and A make the calls 7, 8 and 9, this is 7. An optimizer whose last call is older is no longer in use.
+        """
 
         """The number of the call at which the optimizer that stepped last had stepped the time before."""
         self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
+        """The TrainState that zrun has restored, with its digest and its optimizers' sample, until they are compared.
+        """
         self._resume: Resume | None = None
+        """The resume from a checkpoint that is to be checked when training continues."""
         self._open: tuple[SaveId, Reference] | None = None
         """The newest save, until training continues."""
         self._loaded: tuple[Reference, DigestComparison] | None = None
@@ -92,6 +112,7 @@ class Verifier:
         self._changes_weights = False
         """The script has been seen to change its weights between a save and the next step."""
         self.has_other_steps = False
+        """The global batch has changed, so repeated steps cannot be compared."""
         self._spent_s = 0.0
 
         self._training.update_listeners.append(self._training_continues)
@@ -238,7 +259,7 @@ class Verifier:
         return digest
 
     def _sample_optimizers(self) -> optimizer_state.Sample | None:
-        """Sample those that take turns now. One of an earlier stage need not be restored."""
+        """Sample the optimizers that are in use now. A resume need not restore one from an earlier stage."""
         began = time.thread_time()
         current = [
             optimizer for optimizer, last_call in self._weights.optimizers.items() if last_call >= self._round_began
@@ -435,7 +456,8 @@ class Verifier:
     def _repeats_after(self, save: SaveId, reference: Reference, *, is_as_saved: bool) -> RepeatedSteps:
         """Return the comparer for the steps that this attempt repeats after `save`.
 
-        Unless the state `is_as_saved`, another loss or rate would be no news.
+        If the state `is_as_saved`, it compares measured values and samples. Otherwise a difference has been reported
+        already, from which other losses and rates follow, so it compares only the samples.
         """
         attempts = range(save.attempt, self._rank.attempt)[:3]
         if not is_as_saved:

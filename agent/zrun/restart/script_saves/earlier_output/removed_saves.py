@@ -1,4 +1,9 @@
-"""Puts back the saves that a restarted set-up has removed, once zrun has restored a state that may refer to them."""
+"""Puts back the saves that a restarted set-up has removed, once zrun has restored a state that may refer to them.
+
+Say that a script clears its output folder at each start. After a restart, that deletes the best checkpoint, which the
+restored Trainer will load at its end. So zrun keeps such files in its *store* of preserved files, and notes them in the
+*ledger*, the job's log of saves.
+"""
 
 import os
 from collections.abc import Sequence
@@ -33,6 +38,7 @@ class RemovedSaves:
         self._kept_now: set[Path] = set()
 
         last_trained = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
+        # Take over what attempts have kept that ended before their first step. They may have had more ranks.
         self._kept = [
             entry
             for entry in entries

@@ -1,5 +1,8 @@
 """Decides whether a set-up that has failed is tried again with the job's output out of its sight. Pure.
 
+Many scripts refuse to start if their output folder exists, as it does after a restart. zrun can rename the folder for
+the next set-up. To get that attempt, a rank reports a *refusal*: a fault whose restart is *free* of any budget.
+
 Each attempt of a job whose set-up has once passed is in one stage. A set-up that ends before the training decides the
 stage of the next attempt:
 
@@ -22,7 +25,7 @@ from zrun.core.states import FaultClass
 
 
 class RetryStage(IntEnum):
-    """The values are stored in the ledger. Where the ranks differ, the greatest counts."""
+    """The values are stored for the next attempt. Where the ranks differ, the greatest counts."""
 
     PLAIN = 0
     SUSPECTED = 1
@@ -80,6 +83,8 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
         return state
 
     points_at_output = failure.says_exists or bool(failure.named)
+    # Stay in PLAIN if there is nothing to rename, if a rename would lose the training, or if the script has got as far
+    # as its load.
     if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
         return RetryState()
     if (failure.may_be_option or failure.is_from_argument) and not failure.says_exists:

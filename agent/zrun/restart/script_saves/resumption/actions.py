@@ -2,6 +2,10 @@
 
 Some facts need slow reads of shared storage. The machine asks for such a fact with a `Question` only when it needs it,
 and gets the answer as one of the events in events.py.
+
+The machine decides whether a restarted script has loaded its checkpoint. A *warm-up* is a few steps that a script takes
+before it loads. The *ledger* is the job's log of saves and loads, which all ranks share. The *verifier* compares the
+loaded weights with a *reference*, a sample of the weights that was taken at the save.
 """
 
 from dataclasses import dataclass

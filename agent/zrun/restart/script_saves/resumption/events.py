@@ -1,4 +1,8 @@
-"""The events that `ResumeMachine` handles. It answers each with a list of the actions in actions.py."""
+"""The events that `ResumeMachine` handles. It answers each with a list of the actions in actions.py.
+
+The machine makes one *decision*: whether a restarted script has loaded its checkpoint, or has *started over*. That may
+have to wait for a *warm-up*, a few steps that a script takes before it loads.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, auto

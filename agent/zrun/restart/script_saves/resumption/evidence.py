@@ -1,4 +1,9 @@
-"""Looks up what shows whether the script has resumed: the reads of all ranks, and the saves of earlier attempts."""
+"""Looks up what shows whether the script has resumed: the reads of all ranks, and the saves of earlier attempts.
+
+Both are in the *ledger*, the job's log of saves and loads, to which all ranks append. `earlier` has the files that it
+lists for earlier attempts. The `Handover` knows which checkpoint zrun has `passed` to the script, if any. A *reference*
+is a sample of the weights at a save, with which a load can be confirmed.
+"""
 
 from pathlib import Path
 
@@ -43,13 +48,20 @@ class ResumeEvidence:
 
     @property
     def is_chosen_by_zrun(self) -> bool:
-        """Whether zrun has chosen how the script resumes. Workers may share their weights, which prove nothing."""
+        """Whether zrun has filled in the script's resume option by itself, so that wrong weights must end the job.
+
+        This is False in a worker that the script has spawned. Workers may share their weights, so a difference proves
+        nothing.
+        """
         return self._handover.passed is not None and not self._rank.settings.restart_args and not self._rank.spawned
 
     # The reads of this process
 
     def record_read(self, path: Path, place: Path, *, has_stepped: bool) -> bool:
-        """Record the read if it is the first one of a complete file of some save, and return whether it is."""
+        """Record the read if it is the first one of a complete file of some save, and return whether it is.
+
+        `path` is where the file was saved. It is now at `place`, which differs while zrun has renamed its folder.
+        """
         file = self._earlier.get(path) if path in self.checkpoints else None
         if file is None:
             if self._handover.passed is not None and saves.pattern(path.name) in self._name_patterns:

@@ -1,4 +1,16 @@
-"""Connects `ResumeMachine` to a running script. machine.py explains the decision and its terms."""
+"""Connects `ResumeMachine`, which decides whether a restarted script has loaded its checkpoint, to the running script.
+
+A read of a checkpoint before the first step is a resume. A script may also take a few steps first, a *warm-up*, after
+which a read counts once the weights are those of the save. If the script trains without loading, zrun reports that, or
+raises a *refusal*: an error that has the script restarted in another way. The collaborators are:
+
+    tracker    sees the script's file operations, and calls `read`, `first_step`, `before_update` and `before_save`
+    ledger     the job's log of saves and loads, to which all ranks append
+    evidence   looks up reads and saves in the ledger
+    handover   knows which checkpoint zrun has passed to the script, and whether it has another value to try
+    output     knows whether zrun has renamed the script's output folder
+    verifier   compares the weights with a sample from the save; they are `comparable` if that can be done right now
+"""
 
 from dataclasses import replace
 from pathlib import Path
