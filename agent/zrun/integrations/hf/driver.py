@@ -127,18 +127,18 @@ class ManagedLoop:
         """The temporary folder that Trainer takes for a checkpoint."""
         self._stub_step: int | None = None
         """The step in that folder, from which Trainer derives the saved epoch and batch."""
-        self._loading = Patches(patches.feature, patches.module)
+        self._load_patches = Patches(patches.feature, patches.module)
         """The hooks on Trainer's functions for loading, until the training begins."""
-        self._reads = Patches(patches.feature, patches.module)
-        self._skipped_seeking = Patches(patches.feature, patches.module)
+        self._read_patches = Patches(patches.feature, patches.module)
+        self._seek_patches = Patches(patches.feature, patches.module)
         """The hooks on Trainer's own way to its place in the data, until the first batches are read."""
-        self.resize = TrainerResize(trainer, self._loading)
+        self.resize = TrainerResize(trainer, self._load_patches)
         self._resizer = self.resize.resizer
 
         self._step_before_epoch = 0
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
-        self._skip = 0
+        self._batches_to_skip = 0
         """How many batches of the first epoch Trainer skips by itself."""
         self._plan = Plan(0, 0, 0)
         self._resuming = False
@@ -150,7 +150,7 @@ class ManagedLoop:
         """
         self._drops_batches = False
         """The resume has no saved position, so it reads the batches that Trainer would skip."""
-        self._awaited: str | None = None
+        self._awaited_function: str | None = None
         """The function with which a resumed loop is expected to find its place in the data, until it has called it."""
         self._in_epoch = False
         self._earlier_batches = 0
@@ -167,7 +167,7 @@ class ManagedLoop:
         """Return the value for `resume_from_checkpoint` that leads to the `saved` position, if there is one."""
         if saved is None:
             for name in loop_state.LOADERS:
-                self._loading.around(f"Trainer.{name}", self._load, on=self.trainer)
+                self._load_patches.around(f"Trainer.{name}", self._load, on=self.trainer)
             return None
         self._saved = saved
         self._resuming = True
@@ -177,10 +177,10 @@ class ManagedLoop:
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
-            self._loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
+            self._load_patches.around(f"Trainer.{name}", _nothing, on=self.trainer)
         for names in _namespaces_with("deepspeed_load_checkpoint", self.trainer):
-            self._loading.around("deepspeed_load_checkpoint", _nothing, on=names)
-        self._skipped_seeking.around("Trainer._load_rng_state", self._skip_generators, on=self.trainer)
+            self._load_patches.around("deepspeed_load_checkpoint", _nothing, on=names)
+        self._seek_patches.around("Trainer._load_rng_state", self._skip_generators, on=self.trainer)
         return str(self._stub)
 
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -243,7 +243,7 @@ class ManagedLoop:
         """Put the hook of `get_batch_samples` on a subclass's override too, which need not call Trainer's."""
         kind = type(self.trainer)
         if inspect.isfunction(inspect.getattr_static(kind, "get_batch_samples")):
-            self._reads.around("Trainer.get_batch_samples", wrapper, on=kind)
+            self._read_patches.around("Trainer.get_batch_samples", wrapper, on=kind)
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call before the callbacks' `on_train_begin`."""
@@ -259,9 +259,11 @@ class ManagedLoop:
         with managed.guard:
             epoch, steps = divmod(loaded_step, self._plan.steps_per_epoch)
             self._epoch = epoch - 1
-            self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
+            self._batches_to_skip = (
+                0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
+            )
             namespaces = partial(_namespaces_with, "skip_first_batches", trainer)
-            self._skip = self.resize.correct_skip(self._skip, self._skipped_seeking, namespaces)
+            self._batches_to_skip = self.resize.correct_skip(self._batches_to_skip, self._seek_patches, namespaces)
             other_loaders = OtherLoaders(partial(evaluation_loaders, trainer))
             loader = trainer.callback_handler.train_dataloader
             cursor = Cursor([loader], managed.guard.wrap(managed.gather))
@@ -316,7 +318,7 @@ class ManagedLoop:
             if self._attribute_state is not None:
                 self._attribute_state.training_began()
         if self._saved is not None:
-            self._restore_attributes(final=not self._skip)
+            self._restore_attributes(final=not self._batches_to_skip)
             self.managed.verify()
             self._evaluates_first = self.trainer.args.eval_on_start
             self.trainer.args.eval_on_start = False
@@ -342,11 +344,11 @@ class ManagedLoop:
         self._reader.prepare(self._epoch + 1)
 
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
-        if self._same_batches(saved) and self._skip >= batches > 0:
+        if self._same_batches(saved) and self._batches_to_skip >= batches > 0:
             self._take_over_skipping()
             return
 
-        self._awaited = None if self._skip else "_load_rng_state"
+        self._awaited_function = None if self._batches_to_skip else "_load_rng_state"
         self._reader.forget()
         if rank.rank == 0 and not self._same_batches(saved):
             rank.warn(
@@ -368,15 +370,15 @@ class ManagedLoop:
         epoch = self._epoch + 1
         kept_position = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
         # A checkpoint from an epoch's end leaves nothing to skip, but its datasets may have a state.
-        if kept_position is not None and kept_position["epoch"] == epoch - 1 and not self._skip:
+        if kept_position is not None and kept_position["epoch"] == epoch - 1 and not self._batches_to_skip:
             reader.datasets.restore(kept_position["reader"]["datasets"], "now")
-        if not self._skip:
+        if not self._batches_to_skip:
             return
 
         if (
             kept_position is not None
             and kept_position["epoch"] == epoch
-            and (is_resized or kept_position["reader"]["batches"] == self._skip)
+            and (is_resized or kept_position["reader"]["batches"] == self._batches_to_skip)
         ):
             self._kept_position = kept_position["reader"]
         elif reader.cursor.is_used and is_stream(self.trainer.callback_handler.train_dataloader):
@@ -388,29 +390,29 @@ class ManagedLoop:
         self._take_over_skipping()
 
     def _take_over_skipping(self) -> None:
-        self._awaited = "skip_first_batches"
+        self._awaited_function = "skip_first_batches"
         for names in _namespaces_with("skip_first_batches", self.trainer):
-            self._skipped_seeking.around("skip_first_batches", self._skip_nothing, on=names)
+            self._seek_patches.around("skip_first_batches", self._skip_nothing, on=names)
 
     def _skip_nothing(self, _original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
         """Stand in for `skip_first_batches`. The loader stays whole, and `_return_to_batch` moves it."""
-        self._awaited = None
+        self._awaited_function = None
         if self._kept_position is not None:
             self._reader.load_state_dict(self._kept_position)
             self._kept_position = None
             if self._resizer.is_resized:
-                self._move_reader(self._skip)
+                self._move_reader(self._batches_to_skip)
             self._reader.prepare(self._epoch)
             self._reader.begin_epoch()
         return dataloader
 
     def _skip_generators(self, *_: Any, **__: Any) -> None:
         """Stand in for `_load_rng_state`, because zrun restores the generators itself."""
-        if not self._skip:
-            self._awaited = None
+        if not self._batches_to_skip:
+            self._awaited_function = None
 
     def _end_loading(self) -> None:
-        self._loading.remove()
+        self._load_patches.remove()
         if self._stub is not None:
             shutil.rmtree(self._stub, ignore_errors=True)
             self._stub = None
@@ -429,10 +431,10 @@ class ManagedLoop:
         self._step_before_epoch = self.trainer.state.global_step
         self._resizer.begin_epoch(self._epoch)
         if self._in_epoch:
-            self._skip = 0
+            self._batches_to_skip = 0
             self._reader.end_epoch()
             self._safe_point()
-        elif not self._skip:
+        elif not self._batches_to_skip:
             self.managed.restore_generators()
         self._in_epoch = True
 
@@ -442,7 +444,7 @@ class ManagedLoop:
             if self._attribute_state is not None:
                 self._attribute_state.epoch_began()
         self._restore_attributes(final=False)
-        self._reader.begin_epoch(self._skip)
+        self._reader.begin_epoch(self._batches_to_skip)
         self._earlier_batches = self._reader.batches
 
     def before_read(self, iterator: Iterator[Any]) -> Iterator[Any]:
@@ -458,28 +460,30 @@ class ManagedLoop:
 
     def _return_to_batch(self, iterator: Iterator[Any]) -> None:
         """Bring the resumed epoch's iterator to the batch at which the training continues."""
-        if self._awaited is not None:  # the loop has not called that function, and may have skipped in its own way
+        if self._awaited_function is not None:  # the loop has not called it, and may have skipped in its own way
             self._reader.forget()
-            self._reader.batches = self._skip
+            self._reader.batches = self._batches_to_skip
             self._reader.cursor.end_pass()
         elif self._drops_batches:
-            self._reader.drop(iterator, self._skip)
+            self._reader.drop(iterator, self._batches_to_skip)
         else:
             loader = self.trainer.callback_handler.train_dataloader
             self._reader.seek()
             self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
 
-        if self._awaited is not None and self._saved is not None:
+        if self._awaited_function is not None and self._saved is not None:
             current_rank().report_risk(
                 Risk.INEXACT_RESUME,
-                self._unlike(f"resumes without {self._awaited}, so zrun does not know which batches come next"),
+                self._unlike(
+                    f"resumes without {self._awaited_function}, so zrun does not know which batches come next"
+                ),
                 "The order of the data is as exact as in a resume from Trainer's own checkpoint.",
             )
         self._earlier_batches = self._reader.batches
 
     def batches_read(self) -> None:
         """Check that the step's batches came through `before_read`, and none of a later step."""
-        self._skipped_seeking.remove()
+        self._seek_patches.remove()
         count = self._reader.batches - self._earlier_batches
         self._earlier_batches = self._reader.batches
         if not self.managed.active:
@@ -535,7 +539,9 @@ class ManagedLoop:
     def locate_checkpoint(self) -> dict[str, Any] | None:
         """Return the position of Trainer's save. It counts steps, because the reader stops if zrun steps aside."""
         step = self.trainer.state.global_step
-        batches = self._skip + (step - self._step_before_epoch) * self.trainer.args.gradient_accumulation_steps
+        batches = (
+            self._batches_to_skip + (step - self._step_before_epoch) * self.trainer.args.gradient_accumulation_steps
+        )
         record = self._resizer.record(self._epoch, batches)
         if record is None or not self._in_epoch:
             return None
@@ -554,8 +560,8 @@ class ManagedLoop:
     def close(self) -> None:
         """Undo the changes to the trainer, also after an exception."""
         self._end_loading()
-        self._skipped_seeking.remove()
-        self._reads.remove()
+        self._seek_patches.remove()
+        self._read_patches.remove()
         self._reader.cursor.end_pass()
         self._resizer.close()
         self._restore_arguments()

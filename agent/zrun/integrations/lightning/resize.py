@@ -57,12 +57,12 @@ class FitResize:
         """Lightning has loaded its own checkpoint, and the loader is not at its position yet."""
         self._trainer = trainer
         self._data = data
-        self._added_steps = 0
+        self._extra_steps = 0
         self._planned_steps: int | None = None
         """The length of the training as the script computes it, without the shift. None if it has no end."""
         self._epoch = -1
         """The epoch of the last batch, or -1 before the first batch."""
-        self._read_at = 0
+        self._step_before_batch = 0
         """The step before that batch."""
         self._described: tuple[Any, ...] = ()
         """The epoch and the accumulation for which the resizer was last given the batching."""
@@ -83,28 +83,28 @@ class FitResize:
         """Find the position and the last step. Call once the loader exists, and again if it may have changed."""
         trainer = self._trainer
         # Undo an earlier call, so that Lightning's estimate is the script's own plan.
-        self._add_steps(0)
+        self._set_extra_steps(0)
         total = trainer.estimated_stepping_batches
         self._planned_steps = int(total) if 0 < total < math.inf else None
         # There is no limit to move if the number of epochs ends the training, rather than `max_steps`.
         limit = self._planned_steps if total == trainer.max_steps else None
 
-        batching = self._describe()
-        if self.from_checkpoint and not self._can_skip():
+        batching = self._describe_batching()
+        if self.from_checkpoint and not self._can_move_loader():
             # zrun cannot move this loader. So declare its order unknown (""), with no padding to rotate into.
             batching = replace(batching, order="", padding=0)
         shift = self.resizer.plan(batching, limit).shift
         if limit is not None:
-            self._add_steps(shift)
+            self._set_extra_steps(shift)
         if shift and self._planned_steps is not None:
             progress.resized_totals[id(trainer)] = self._planned_steps + shift
 
-    def _add_steps(self, steps: int) -> None:
+    def _set_extra_steps(self, steps: int) -> None:
         """Set `max_steps` to the script's own value plus `steps`."""
-        self._trainer.fit_loop.epoch_loop.max_steps += steps - self._added_steps
-        self._added_steps = steps
+        self._trainer.fit_loop.epoch_loop.max_steps += steps - self._extra_steps
+        self._extra_steps = steps
 
-    def _describe(self) -> Batching:
+    def _describe_batching(self) -> Batching:
         trainer = self._trainer
         loaders = self._data.loaders
         loader = loaders[0] if len(loaders) == 1 else None
@@ -117,7 +117,7 @@ class FitResize:
             return replace(batching, order="")
         return batching
 
-    def _can_skip(self) -> bool:
+    def _can_move_loader(self) -> bool:
         """Return whether there is one plain loader with a sampler of torch's. A script may restore any other itself."""
         loader, *others = self._data.loaders
         if others or type(loader) is not DataLoader or loader.batch_size is None:
@@ -135,7 +135,8 @@ class FitResize:
         position = self.resizer.position
         counters = self._trainer.fit_loop.epoch_loop.batch_progress.current
         batches = position.batches
-        if counters.processed and not saved.batches:  # saved at an epoch's end, before Lightning reset the counters
+        is_saved_at_epoch_end = counters.processed and not saved.batches
+        if is_saved_at_epoch_end:  # Lightning had not reset its counters yet, so they must show a whole epoch
             batches = position.batching.length or counters.processed
         difference = batches - counters.processed  # a checkpoint may not count its last batch as completed yet
         for name in vars(counters):
@@ -153,7 +154,7 @@ class FitResize:
         """
         trainer = self._trainer
         self._epoch = trainer.current_epoch
-        self._read_at = trainer.global_step
+        self._step_before_batch = trainer.global_step
         if not self.from_checkpoint:
             return
         self.from_checkpoint = False
@@ -166,7 +167,7 @@ class FitResize:
             return  # the script's dataset may find its place by itself
 
         batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-        if (self._epoch, batches) == (position.epoch, position.batches) and self._can_skip():
+        if (self._epoch, batches) == (position.epoch, position.batches) and self._can_move_loader():
             self._data.restart_at(batches)
 
     def record(self) -> dict[str, Any] | None:
@@ -174,13 +175,13 @@ class FitResize:
         trainer = self._trainer
         # A batch adds a step per optimizer. More steps mean that zrun has given up saving its own state, after which
         # driver.py no longer calls `before_read`.
-        has_missed_reads = trainer.global_step > self._read_at + len(trainer.optimizers)
+        has_missed_reads = trainer.global_step > self._step_before_batch + len(trainer.optimizers)
         if self._epoch < 0 or has_missed_reads:
             return None
         described = (self._epoch, trainer.accumulate_grad_batches)
         if described != self._described:
             self._described = described
-            self.resizer.follow(self._describe())
+            self.resizer.follow(self._describe_batching())
 
         batch_progress = trainer.fit_loop.epoch_loop.batch_progress
         if batch_progress.is_last_batch or trainer.current_epoch > self._epoch:

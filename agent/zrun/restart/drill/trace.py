@@ -54,9 +54,9 @@ class Trace:
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
         self._state_guard = Guard("the drill's digest of the state before an update", rank.warn)
-        self._names: dict[str, list[str]] = {}
+        self._tensor_names: dict[str, list[str]] = {}
         """By model, the names of its tensors that the trace already has."""
-        self._unread = 0
+        self._unreadable_count = 0
         """How many unreadable tensors and modules the trace has named."""
         self._last_step = drill.last_step
         """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
@@ -166,10 +166,10 @@ class Trace:
             return {}
         # The search for newly created models is slow, so it is forced only at the last step.
         models = self._weights.take(search=step + self.offset == self._last_step)
-        names = {label: model.names for label, model in models.items() if self._names.get(label) != model.names}
-        if names or len(self._weights.unread) > self._unread:
-            self._unread = len(self._weights.unread)
-            self._names |= names
+        names = {label: model.names for label, model in models.items() if self._tensor_names.get(label) != model.names}
+        if names or len(self._weights.unread) > self._unreadable_count:
+            self._unreadable_count = len(self._weights.unread)
+            self._tensor_names |= names
             self._write({"tensors": names, "unread": sorted(self._weights.unread)})
         return models
 

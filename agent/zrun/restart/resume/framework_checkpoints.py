@@ -224,7 +224,7 @@ class FrameworkCheckpoints:
         self.format = checkpoints
         self.id = uuid.uuid4().hex
 
-        self._newest: str | None = None
+        self._newest_earlier_path: str | None = None
         """An earlier attempt's newest checkpoint, which the warning names if this call starts over."""
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
@@ -240,7 +240,7 @@ class FrameworkCheckpoints:
         self._chooses = False
         """The source was chosen through this object, and not by ZrunCallback."""
         self._was_finished = False
-        self._unasked: Path | None = None
+        self._auto_resume_mark: Path | None = None
         """A marker file, set if zrun has continued an old run without `--resume`. The training must be the same."""
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
@@ -260,7 +260,7 @@ class FrameworkCheckpoints:
     def _begin(self, tracker: Tracker, call: Call) -> None:
         """On the leader: find the earlier training that `call` continues, take over its checkpoints, and record it."""
         taken = _taken.setdefault(tracker, set())
-        self._unasked = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        self._auto_resume_mark = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
         earlier = call_matching.replay(tracker.entries, self._rank.rank)
         call = call_matching.follow_edits(call, earlier)
         self._call = call
@@ -268,10 +268,12 @@ class FrameworkCheckpoints:
 
         if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
             self._settings = before.settings
-            if self._unasked and not call_matching.is_same_folder(call, before.call, time.time()):
-                self._refuse(self._unasked, f"the output folder was {before.call.directory}, not {call.directory}")
+            if self._auto_resume_mark and not call_matching.is_same_folder(call, before.call, time.time()):
+                self._refuse(
+                    self._auto_resume_mark, f"the output folder was {before.call.directory}, not {call.directory}"
+                )
         text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
-        self._compare(call.settings, text if training else "")
+        self._compare_settings(call.settings, text if training else "")
 
         if training is not None:
             self.id = training.id
@@ -285,7 +287,7 @@ class FrameworkCheckpoints:
         records = [training] if training else possible_trainings
         saved = [entry for record in records for entry in record.checkpoints if entry["event"] == "saved"]
         if saved and call.requested is None:
-            self._newest = saved[-1]["path"]
+            self._newest_earlier_path = saved[-1]["path"]
 
         self._record("training", call=asdict(call))
         taken.add(self.id)
@@ -295,15 +297,15 @@ class FrameworkCheckpoints:
         self._rank.part(FrameworkTerms).judge = self._judge
         sources.writes_to(Path(call.directory))
 
-    def _compare(self, now: Mapping[str, str], warning: str) -> None:
+    def _compare_settings(self, now: Mapping[str, str], warning: str) -> None:
         """Warn if the settings differ from those of the interrupted training.
 
         If zrun has continued this run without `--resume`, a difference shows that guess to be wrong, and ends the job.
         """
         if not (edits := settings.differences(self._settings, now)):
             return
-        if self._unasked:
-            self._refuse(self._unasked, edits)
+        if self._auto_resume_mark:
+            self._refuse(self._auto_resume_mark, edits)
         if warning:
             self._rank.warn(f"{warning}: {edits}")
 
@@ -332,7 +334,7 @@ class FrameworkCheckpoints:
 
     def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
         """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
-        self._compare(built if restored else {}, "new optimizer settings have no effect on a resumed training")
+        self._compare_settings(built if restored else {}, "new optimizer settings have no effect on a resumed training")
         self._record("settings", settings=built)
 
     def match(self, saved_id: str | None) -> TrainingMatch | None:
@@ -357,7 +359,7 @@ class FrameworkCheckpoints:
         # The same line, outside a loop, cannot be reached again.
         if call.site != saved.call.site or call.in_loop:
             return TrainingMatch.PRECEDES
-        return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
+        return TrainingMatch.BEGINS if self._newest_earlier_path else TrainingMatch.ABANDONS
 
     # Listing and judging the checkpoints
 
@@ -440,7 +442,7 @@ class FrameworkCheckpoints:
     def roll_back(self) -> None:
         """On the leader: the job goes back to an earlier step, so this training's checkpoints no longer count."""
         self._entries = {}
-        self._newest = None
+        self._newest_earlier_path = None
         self.continues = True
         self._record("rolled-back")
 
@@ -553,9 +555,9 @@ class FrameworkCheckpoints:
         self._is_loading = True
         if checkpoint is None:
             may_resume = self._rank.attempt > 1 and self._rank.settings.resume != "never"
-            if may_resume and self._tracker is not None and self._newest is not None:
+            if may_resume and self._tracker is not None and self._newest_earlier_path is not None:
                 advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
-                self._tracker.resumption.not_resumed(self._newest, advice if unshared else "")
+                self._tracker.resumption.not_resumed(self._newest_earlier_path, advice if unshared else "")
             return
         path = checkpoint["path"]
         hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))

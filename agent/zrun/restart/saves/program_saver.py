@@ -66,11 +66,11 @@ class ProgramSaver(Saver):
 
         self._step = 0
         """The program's number of the completed step."""
-        self._saved: str | Path | None = None
+        self._regular_path_of_step: str | Path | None = None
         """Where the program has saved that step by its own schedule, if it has."""
         self._newest = ""
         """The path of the newest save."""
-        self._unannounced = 0
+        self._unannounced_step = 0
         """The step of the newest save, until that is on disk and the agent has been told. Otherwise 0."""
         self._regular: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
@@ -118,11 +118,11 @@ class ProgramSaver(Saver):
         self.guard.wrap(self._announce)()
         self.guard.wrap(self._replace_extra)()
         self._step = step
-        self._saved = save_if_due(self._adapter, step)
-        if self._saved:
+        self._regular_path_of_step = save_if_due(self._adapter, step)
+        if self._regular_path_of_step:
             with self.guard:
-                self._note_save(self._saved)
-                self._regular = (str(self._saved), step)
+                self._note_save(self._regular_path_of_step)
+                self._regular = (str(self._regular_path_of_step), step)
 
     def save_requested(self) -> None:
         if self._rank.rank == 0:
@@ -140,7 +140,7 @@ class ProgramSaver(Saver):
             return SaveStatus.NOT_SAVED
 
         self.timer.saved()
-        has_saved = self._ranks.on_any_rank(self._saved)
+        has_saved = self._ranks.on_any_rank(self._regular_path_of_step)
         if not is_requested:
             if has_saved or self.on_any_rank(rank.rank == 0 and not self._has_room()):
                 return SaveStatus.NOT_SAVED
@@ -173,9 +173,9 @@ class ProgramSaver(Saver):
     def _await_regular(self) -> ExtraSaveOutcome:
         """Wait for the save that the program has made of this step anyway, which then serves the request."""
         self._extras.serves_user()  # so that no later extra save is taken for the user's
-        lacks_path = self._rank.rank == 0 and not self._saved
+        lacks_path = self._rank.rank == 0 and not self._regular_path_of_step
         return ExtraSaveOutcome(
-            str(self._saved or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")
+            str(self._regular_path_of_step or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")
         )
 
     def _replace_extra(self) -> None:
@@ -199,13 +199,13 @@ class ProgramSaver(Saver):
     def _note_save(self, path: str | Path) -> None:
         self.timer.saved()
         self._newest = str(path)
-        self._unannounced = self._training.step
+        self._unannounced_step = self._training.step
         self._announce()
 
     def _announce(self) -> None:
-        if self._unannounced and not self._adapter.is_writing():
-            announce(self._rank, self._unannounced, self._newest)
-            self._unannounced = 0
+        if self._unannounced_step and not self._adapter.is_writing():
+            announce(self._rank, self._unannounced_step, self._newest)
+            self._unannounced_step = 0
 
     def _step_aside(self, error: Exception) -> None:
         self._training.remove_saver(self)

@@ -48,10 +48,10 @@ class Appends:
         self._ledger = ledger
         self._on_metrics = on_metrics
         self._poll_at = 0.0
-        self._known: set[str] = set()
+        self._seen_base_names: set[str] = set()
         """The base names of the files that either method has seen, which `poll` therefore skips."""
         self._own_dirs = list_own_folders()
-        self._reported: set[str] = set()
+        self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
         self.emptied: set[str] = set()
         """The real paths that the script has overwritten or deleted."""
@@ -67,11 +67,11 @@ class Appends:
         if event.flags & os.O_TRUNC or event.is_removal:
             if len(self.emptied) < _MAX_REMEMBERED:
                 self.emptied.add(name)
-        elif event.flags & os.O_APPEND and len(self._reported) < _MAX_REPORTED:
+        elif event.flags & os.O_APPEND and len(self._reported_paths) < _MAX_REPORTED:
             path = os.path.abspath(name)  # noqa: PTH100 - no link is resolved: a script may open its file once per row
-            self._known.add(Path(path).name)
-            if path not in self._reported and not path.startswith(self._own_dirs) and _is_data(path):
-                self._reported.add(path)
+            self._seen_base_names.add(Path(path).name)
+            if path not in self._reported_paths and not path.startswith(self._own_dirs) and _is_data(path):
+                self._reported_paths.add(path)
                 if (size := _size(path)) is not None:
                     self._rank.note(
                         RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied
@@ -86,7 +86,7 @@ class Appends:
         if at_boundary or began < self._poll_at:
             return
         training = training_of(self._rank)
-        if training.uses_session or training.step or len(self._known) > _MAX_REPORTED:
+        if training.uses_session or training.step or len(self._seen_base_names) > _MAX_REPORTED:
             return
 
         with suppress(OSError):  # no descriptor is left for the listing
@@ -99,8 +99,8 @@ class Appends:
         self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
 
     def _found_open(self, path: Path) -> None:
-        if path.name not in self._known and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):
-            self._known.add(path.name)
+        if path.name not in self._seen_base_names and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):
+            self._seen_base_names.add(path.name)
             if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
                 self._ledger.append("open", path=str(path))
 

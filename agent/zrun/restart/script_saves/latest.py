@@ -64,19 +64,19 @@ def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
     return missing(save, saves) is None and all(map(file_types.is_complete, files))
 
 
-def _without_extras(save: Save, saves: Sequence[Save]) -> Save:
+def _without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     """Return the save without the files that merely follow its checkpoint, such as the final model.
 
     If the other files are known to hold the weights and the optimizer, all such files are left out. Otherwise only the
     truncated ones are, because an intact one may be an optimizer's state that only some saves include.
     """
-    extras = set(extra_files(save, saves))
-    if not extras:
+    trailing_files = set(extra_files(save, saves))
+    if not trailing_files:
         return save
-    others = [save.holds.get(path, Holds.WEIGHTS) for path in save.state_files if path not in extras]
+    others = [save.holds.get(path, Holds.WEIGHTS) for path in save.state_files if path not in trailing_files]
     if reduce(or_, others, Holds(0)) != Holds.WEIGHTS | Holds.OPTIMIZER:  # a file that zrun has not seen may be weights
-        extras = {path for path in extras if not file_types.is_complete(path)}
-    return replace(save, files={path: kind for path, kind in save.files.items() if path not in extras})
+        trailing_files = {path for path in trailing_files if not file_types.is_complete(path)}
+    return replace(save, files={path: kind for path, kind in save.files.items() if path not in trailing_files})
 
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
@@ -90,7 +90,7 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     4. Those with a file that is missing or truncated.
     5. Those that are much smaller than the largest, and so are probably exports too.
     """
-    saves = [narrow(_without_extras(save, saves), saves) for save in saves]
+    saves = [narrow(_without_trailing_files(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
 
     fullest_contents = max(filter(None, map(_contents, usable)), key=_fullness, default=None)
@@ -203,7 +203,7 @@ def _number(names: list[str], step: int) -> int | None:
 
 def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     """Return the part of a cut-off save that has to go. A checkpoint stays if the fault has only hit a further save."""
-    checkpoint = _without_extras(save, saves)
+    checkpoint = _without_trailing_files(save, saves)
     if not checkpoint.state_files or not _is_complete(checkpoint, saves):
         return save
 

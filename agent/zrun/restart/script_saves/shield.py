@@ -54,7 +54,7 @@ class Shield:
         self._began_by_file_clock = time.clock_gettime_ns(_FILE_CLOCK)
         self._held: dict[Path, Path] = {}
         """The place of each path that is held."""
-        self._kept: set[Path] = set()
+        self._changed_extra_saves: set[Path] = set()
         """The extra saves among them that someone has changed, and that zrun must not delete."""
         self._renamed: set[Path] = set()
         """The held paths that the program has only renamed. They are not lost, so `release` does not put them back."""
@@ -86,7 +86,7 @@ class Shield:
         elif event.operation is Operation.LIST:
             for path in list(self._extras.in_folder(event.path)):
                 if self._extras.find_reason_to_keep(path):
-                    self._kept.add(path)
+                    self._changed_extra_saves.add(path)
                 self._hold(path, kept_files.move)
 
     def _shield(self, event: FileEvent) -> None:
@@ -146,7 +146,7 @@ class Shield:
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
                     _put_back(place, path)
-                elif path in self._kept:
+                elif path in self._changed_extra_saves:
                     situation = f"the program has saved {path} again. The earlier one has been changed by someone"
                     self._extras.rank.warn(f"{situation}, and is kept as {place}")
                     continue

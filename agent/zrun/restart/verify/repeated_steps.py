@@ -64,54 +64,58 @@ class RepeatedSteps:
         self.tolerances: Tolerances = {}
         self._rank = rank
         self._resumed = resumed
-        self._compared = resumed
+        self._compared_step = resumed
         """The last step that has been compared."""
         self._has_agreed = False
         run = RunFolder(Path(env.get(env.RUN_DIR)))
         batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
-        self._batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
-        self._last_batch = max(self._batches.steps, default=0)
+        self._earlier_batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
+        self._last_step_with_samples = max(self._earlier_batches.steps, default=0)
         """The last step whose samples can be compared, or 0 once none can."""
-        self._stream = RepeatedStream(self._batches)
+        self._stream = RepeatedStream(self._earlier_batches)
         self._trained: set[str] = set()
         """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
     def is_due(self, step: int) -> bool:
         """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
-        has_uncompared = self._compared < min(step, self._last_batch)
-        ends_run = has_uncompared and step >= min(self._last_batch, 2 * self._compared - self._resumed)
-        return ends_run or (step in self.records and step > self._compared)
+        has_uncompared = self._compared_step < min(step, self._last_step_with_samples)
+        ends_run = has_uncompared and step >= min(self._last_step_with_samples, 2 * self._compared_step - self._resumed)
+        return ends_run or (step in self.records and step > self._compared_step)
 
     def compare_until(self, newest: StepRecord) -> list[Result]:
         """Compare the steps up to `newest`, which has what was measured. Call it before the update, if it `is_due`."""
         writer = self._rank.batch_record
-        batches = writer.read() if writer is not None and self._compared < self._last_batch else RankRecord([])
+        batches = (
+            writer.read()
+            if writer is not None and self._compared_step < self._last_step_with_samples
+            else RankRecord([])
+        )
         results: list[Result] = []
-        for step in range(self._compared + 1, newest.step + 1):
+        for step in range(self._compared_step + 1, newest.step + 1):
             now = newest if step == newest.step else StepRecord(step)
             before = self.records.pop(step, StepRecord(step))
-            indices = self._batches.used_in(step) if step <= self._last_batch else []
+            indices = self._earlier_batches.used_in(step) if step <= self._last_step_with_samples else []
             if not samples.replaced.isdisjoint(indices):  # a sample has become unreadable, so the weights go apart
                 self.records.clear()
                 continue
 
             evidence = None
-            if step <= self._last_batch and self._has_same_layout(step, batches):
+            if step <= self._last_step_with_samples and self._has_same_layout(step, batches):
                 evidence = (indices, batches.used_in(step)) if indices else self._stream.evidence(step, batches)
             if evidence is not None:
                 before.add({Part.SAMPLES: {"indices": evidence[0]}})
                 now.add({Part.SAMPLES: {"indices": evidence[1]}})
 
             comparison = self._compare(before, now)
-            if step in self._batches.steps and Part.SAMPLES not in comparison.compared:
-                self._last_batch = 0
+            if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
+                self._last_step_with_samples = 0
             results += self._conclude(comparison)
-        self._compared = newest.step
+        self._compared_step = newest.step
         return results
 
     def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
         """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
-        earlier = self._batches.passes
+        earlier = self._earlier_batches.passes
         return step in earlier and step in batches.passes and earlier[step][1:] == batches.passes[step][1:]
 
     def compare_values(self, now: StepRecord) -> list[Result]:
@@ -127,7 +131,7 @@ class RepeatedSteps:
         result = self.judge(comparison)
         if isinstance(result, FoundRisk):
             self.records.clear()
-            self._last_batch = 0
+            self._last_step_with_samples = 0
         elif result is None or self._has_agreed:
             return []
         self._has_agreed = True
@@ -146,16 +150,18 @@ class RepeatedSteps:
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
         if comparison.causes[0] is not Part.SAMPLES:
             return FoundRisk(Risk.LOSS_DIFFERS, f"{subject} has another loss than before", _LOSS_HINT)
-        if not self._batches.used_in(comparison.step):
+        if not self._earlier_batches.used_in(comparison.step):
             return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
 
-        passes = self._batches.passes
+        passes = self._earlier_batches.passes
         steps_before_save = [
             earlier_step
             for earlier_step, loader_pass in passes.items()
             if earlier_step <= self._resumed and loader_pass == passes[comparison.step]
         ]
-        self._trained = {sample for earlier_step in steps_before_save for sample in self._batches.used_in(earlier_step)}
+        self._trained = {
+            sample for earlier_step in steps_before_save for sample in self._earlier_batches.used_in(earlier_step)
+        }
         effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
         return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
 
@@ -176,7 +182,7 @@ class RepeatedSteps:
         ]
         # The first step's record may also have batches that the script has read only to skip them, so take just its
         # end.
-        used_samples = set(batches.used_in(first)[-len(self._batches.used_in(first)) :]).union(
+        used_samples = set(batches.used_in(first)[-len(self._earlier_batches.used_in(first)) :]).union(
             *map(batches.used_in, later_steps)
         )
         if not (count := len(trained_samples & used_samples)):

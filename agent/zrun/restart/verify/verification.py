@@ -4,7 +4,7 @@ A *digest* has a few sampled values of each weight. A *reference* is a file with
 optimizers at one save. For a checkpoint of the script's after step 100, the order is:
 
     attempt 1   at the save           saving writes the reference
-                before update 101     _close adds what the script has changed since the save
+                before update 101     _complete_reference adds what the script has changed since
                 in steps 101 to 103   _follow_step records values such as the loss
     attempt 2   in the set-up         expect names the checkpoint, or look_for_resume has it found from the reads
                 before update 101     _check compares the weights and the optimizers with the reference
@@ -105,7 +105,7 @@ class Verifier:
         """
         self._resume: Resume | None = None
         """The resume from a checkpoint that is to be checked when training continues."""
-        self._open: tuple[SaveId, Reference] | None = None
+        self._open_save: tuple[SaveId, Reference] | None = None
         """The newest save, until training continues."""
         self._loaded: tuple[Reference, DigestComparison] | None = None
         """The result for the weights as a framework has loaded them. It counts if no step follows."""
@@ -133,7 +133,7 @@ class Verifier:
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
         self._weights.use_model(model)
-        self._open = None
+        self._open_save = None
         resume = self._resume
         loaded = self._loaded
         if model is None:
@@ -168,14 +168,14 @@ class Verifier:
                 return
 
             digest = self._digest()
-            if self._open is not None and self._open[0] == save:
-                reference = self._open[1]
+            if self._open_save is not None and self._open_save[0] == save:
+                reference = self._open_save[1]
                 if reference.reliable and digests.compare(reference.saved, digest).different:
                     reference.reliable = False  # its files hold different weights, such as averaged ones
                     self._references.write(save, reference)
             elif digest:
-                self._open = save, self._new_reference(digest)
-                self._references.write(*self._open)
+                self._open_save = save, self._new_reference(digest)
+                self._references.write(*self._open_save)
                 self._references.keep_only({save, *kept})
                 if self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None:
                     self.record_steps(after_checkpoint=True)
@@ -268,7 +268,7 @@ class Verifier:
         self._spent_s += time.thread_time() - began
         return sample
 
-    def _close(self, references: References, save: SaveId, reference: Reference) -> None:
+    def _complete_reference(self, references: References, save: SaveId, reference: Reference) -> None:
         """Complete the record of a save with what training continues from."""
         digest = self._digest()
         changed = {name: digest[name] for name in digests.compare(reference.saved, digest).different}
@@ -315,7 +315,7 @@ class Verifier:
             self._round_began = optimizers.get(optimizer, self._round_began)
             optimizers[optimizer] = self._steps.calls
 
-        follows_save_or_load = self._restored or self._open or self._resume or self._looks_for_resume
+        follows_save_or_load = self._restored or self._open_save or self._resume or self._looks_for_resume
         if follows_save_or_load and not self.guard.disabled:
             self._continue_from_state(optimizer, is_new_stage=is_new_stage)
 
@@ -326,10 +326,10 @@ class Verifier:
 
     def _continue_from_state(self, optimizer: Any, *, is_new_stage: bool) -> None:
         """Complete the record of a save, and compare the state of a resume."""
-        opened = self._open
+        opened = self._open_save
         resume = self._resume
         resume_finder = self._resume_finder if self._looks_for_resume else None
-        self._open = None
+        self._open_save = None
         self._resume = None
         self._looks_for_resume = False
 
@@ -340,7 +340,7 @@ class Verifier:
                 if is_new_stage:  # it needs none of the old state
                     self._references.write(save, replace(reference, optimizer=None))
                 elif comparable:
-                    self._close(self._references, save, reference)
+                    self._complete_reference(self._references, save, reference)
             if resume is None and resume_finder is not None:
                 resume = resume_finder.find_resume(comparable=comparable)
             if resume is not None and resume.candidates:
