@@ -1,8 +1,22 @@
-"""Connects the parts of this package to one rank's hooks and to its Training.
+"""Saves and resumes one rank's plain training loop, by connecting this package to the rank's hooks and Training.
 
-In a first attempt, `_step_counted` searches for the nest of loops, and then starts a trace whenever a save is due. The
-trace ends in `_arrived`, at the top of the step loop, where the savers act. In a restart, a Reentry first leads the
-script back into its loops, and calls `choose_state`, `load` and `resumed`. See __init__.py for the terms.
+The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A *pass* is one
+iteration of a loop. The state can be taken only at the top of a pass of the step loop, the *safe point*. No hook runs
+there, so a line trace leads to it.
+
+A first attempt goes through these methods:
+
+    _before_backward   notes which loops enclose `backward()`
+    _step_counted      after the optimizer's step: finds the nest (`_search`), and starts a trace if a save is due
+    _arrived           at the safe point: begins to save (`_adopt`, once), and ends the step, in which the savers act
+    _leave             when the script leaves the nest: releases the script's objects
+
+In a restart, a Reentry first leads the script back to the saved pass. On the way it calls `choose_state`, `load`,
+`settle` and `resumed`, in this order. From then on, the steps go as above.
+
+A loop that cannot be resumed exactly is *refused* with a RefusalError, and the script then resumes in its own way.
+Refusals and the *plan*, which tells a restart where the loops are, go into the *ledger*, a record that later attempts
+read. The `Tracker` follows the script's file operations and its own checkpoints.
 """
 
 import gc
@@ -97,6 +111,7 @@ class Capture:
         self._start = start
         self._training = training_of(rank)
         self._guard = Guard.calling(self._fail)
+        """Passes an exception in its `with` block to `_fail`, so that the script does not see it."""
         self._tracer = Tracer(self._arrived, self._raised)
 
         self._stage = _CaptureStage.SEARCHING
@@ -105,18 +120,22 @@ class Capture:
         self._state: LoopState | None = None
         self._saver: LoopSaver | None = None
         self._prologue: PrologueWatch | None = None
+        """Warns if the start of an epoch, which a resume would run again, writes a file."""
         self._components: LoopComponents | None = None
 
         self._saved: Mapping[str, Any] = {}
+        """The "training" id, "attempt", "step" and "position" of the state from which this attempt resumes."""
         self._restored: Progress | None = None
         self._repeats: LoopSteps | None = None
+        """Compares the first steps after a resume with the earlier attempt. It is None at other times."""
         self._has_checkpoint = False
-        """A refused resume would not begin at step 1."""
+        """Whether the script has a checkpoint of its own, so that a refused resume would not begin at step 1."""
 
         self._around_backward: set[LoopKey] = set()
         self._wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
         """The script's DistributedDataParallel objects."""
         self._steps_before = 0
+        """How many steps the script has taken before it entered the nest."""
         self._knows_of_debugger = False
 
         if start.plan is not None and start.nest is not None:
@@ -142,6 +161,7 @@ class Capture:
 
     @property
     def _sequence(self) -> StateSequence:
+        """The job's series of snapshots and checkpoints. Its `open()` returns the means to exchange among ranks."""
         return self.rank.part(StateSequence)
 
     @property
@@ -397,6 +417,7 @@ class Capture:
     # Resuming, for the Reentry
 
     def choose_state(self, planned: LoopPlan) -> Mapping[str, Any] | None:
+        """Return the values of the state to resume from, or None if the script runs on without one. Collective."""
         try:
             planned.check_ranks(self.rank.world_size)
         except RefusalError as changed:
@@ -424,6 +445,7 @@ class Capture:
         return None
 
     def load(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
+        """Load the chosen state into the script's models and optimizers. Collective."""
         assert self._plan is not None
         components = self._attach(models, optimizers)
         saver = self._sequence.saver
@@ -443,6 +465,7 @@ class Capture:
         return components
 
     def settle(self, differences: Mapping[Part, str]) -> bool:
+        """Return whether the resume is exact on all ranks. If it is not, refuse it or report a risk. Collective."""
         of_ranks = self._sequence.open().distinct(differences)
         # In reverse, so that the lowest rank's reason for each part remains.
         reasons = {Part(part): reason for of_rank, _ in reversed(of_ranks) for part, reason in of_rank.items()}
@@ -456,6 +479,7 @@ class Capture:
         return False
 
     def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
+        """Begin to save again, now that the script is at the top of the saved pass. Collective."""
         assert self._plan is not None
         assert self._components is not None
         step = self._saved["step"]
@@ -502,6 +526,7 @@ class Capture:
     # Ending
 
     def _poll(self, at_boundary: bool) -> None:
+        """Between steps, notice that the script has left the nest. Otherwise, check that a stop is not overdue."""
         if self._stage is not _CaptureStage.SAVING:
             return
         if at_boundary:
@@ -525,7 +550,8 @@ class Capture:
     def _is_inside(self, innermost: FrameType | None) -> bool:
         """Return whether the stack that ends in `innermost` is inside the nest.
 
-        A trace hides the nest's marker. Another thread may see one begin or end between the two looks.
+        The nest recognizes its frame by a marker in `f_trace`, which the tracer displaces while it is armed. The tracer
+        is asked twice, because a trace may begin or end meanwhile if the caller is another thread.
         """
         return self._tracer.is_armed or self._loops.is_running(innermost) or self._tracer.is_armed
 

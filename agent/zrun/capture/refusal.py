@@ -1,4 +1,8 @@
-"""The error by which any part of this package declines a loop, and its record in the ledger."""
+"""The error by which any part of this package declines a loop, and its record in the ledger.
+
+The *ledger* is the job's record of the script's saves and files, which later attempts read. A value is named by its
+*path* from a variable, such as `main.trainer.history[loss]`.
+"""
 
 import re
 import shlex

@@ -1,5 +1,15 @@
 """Decides before the script runs whether this attempt resumes its loop, and edits the loops if it does.
 
+The decision follows from the *ledger*, the job's record of what earlier attempts did, which the `Tracker` of the
+script's files holds. Its deciding entry is one of these:
+
+    none                 the script runs unedited, and its loop is saved
+    a plan               the loop was saved: edit its *nest*, the loops around the step, to skip to the saved place
+    a refusal            the earlier states are unusable: go on as without an entry
+    a lasting refusal    the loop cannot be resumed exactly: save nothing
+
+A Capture does the saving (capture.py), and its Reentry does the skipping (resuming/reentry.py).
+
 This module must not import torch.
 """
 
@@ -77,6 +87,7 @@ class Loops:
             return
         if entry is not None and entry["event"] == plan.PLANNED:
             start = self._edit_loops(start, entry)
+            # If zrun resumes the loop, the script is not given its own checkpoint as well.
             tracker.handover.is_withheld = start.plan is not None
             if start.plan is not None:
                 files.protect(start.plan.training, entry["attempt"])
@@ -99,7 +110,9 @@ class Loops:
 
     def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
         """Have the plan's loops edited as their modules load. Return `start` as it is if the plan is refused."""
-        # A command may yet add ranks. Their launcher words their arguments, so rank 0 answers for those.
+        # The number of ranks and the arguments must be as in the plan, and None skips either check. A job's command may
+        # start further ranks itself, so their number is not known yet. Such added ranks get their arguments from their
+        # launcher, so only rank 0 checks the arguments.
         is_added = bool(env.get(env.ADDED_RANK))
         is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
         ranks = None if is_added or (is_command and self._rank.world_size == 1) else self._rank.world_size
@@ -167,6 +180,7 @@ class Loops:
         if reentry is None or reentry.is_over:
             return None
         caller = sys._getframe(2)  # noqa: SLF001 - documented
+        # `leave` runs in a `finally` block. If the script's exception has ended the loop, that is the real cause.
         in_flight = sys.exc_info()[1] if name == "leave" else None
         try:
             return getattr(reentry, name)(level, caller, *more)

@@ -1,12 +1,17 @@
-"""Follows the files that the loop writes and deletes, since a resume finds them as a later moment has left them.
+"""Follows the files that the loop writes and deletes, because a resume takes the variables back but not the files.
 
-The ledger has the first change of each file after each state. That serves a resume in three ways:
+Suppose that zrun's state is of step 100, the script replaces `best.pt` at step 120, and it crashes at step 130. The
+resumed script finds a file from its future. The file is *ahead* until the loop has come to that change again.
 
-- What the set-up replaces or deletes is copied first, and put back. A log gets back what it held at the state.
-- A file that was changed after the state is *ahead* until the loop has come to that change again. Reading it is
-  refused, and so is an error that it causes. Listing its folder gets a warning, because that is how most scripts
-  find their old checkpoints to delete.
-- A file that is ahead because it was deleted can be deleted again.
+So the first change of each file after each state goes into the *ledger*, a record that later attempts read. It serves a
+resume in three ways:
+
+- A file that the restart's set-up replaces or deletes is copied first, and put back. A log gets back what it held at
+  the state.
+- If the loop reads a file that is ahead, or fails because of it, zrun refuses the resume. Listing its folder only gets
+  a warning, because that is how most scripts find their old checkpoints to delete.
+- If the loop deletes a file that the earlier attempt has deleted already, the file is created first, so that the
+  deletion succeeds.
 
 This module must not import torch.
 """
@@ -27,8 +32,11 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
 
 _CHANGED: Final = "loop-file"
-"""A ledger event: the loop has changed this file `after` the state of that step. `existed` is as before the change.
-Releases up to 0.4.0 have also entered logs, whose `at` is None."""
+"""A ledger event: the loop has changed the file `path` when `at` steps were complete.
+
+`after` is the step of the latest state before the change, and `existed` tells whether the file was there before.
+Releases up to 0.4.0 have also entered logs, whose `at` is None.
+"""
 _MAX_FILES: Final = 256
 """How many files are recorded between two states, besides checkpoints."""
 
@@ -37,7 +45,7 @@ class _Ahead(NamedTuple):
     step: int
     """The number of steps that were complete at the change."""
     version: tuple[int, int] | None
-    """See `_version_of`."""
+    """The file's modification time and size at the resume, or None if it was missing."""
     existed: bool
     """Whether the file existed before the change."""
 
@@ -72,6 +80,7 @@ class ChangedFiles:
             self._check(event)
         for path, kind in event.changes():
             self._preserve(path)
+            # `kind` is false for an ordinary file. Checkpoints are recorded even beyond the limit.
             if self._id is not None and (kind or len(self._recorded) < _MAX_FILES):
                 self._record(path)
 
@@ -161,7 +170,8 @@ class ChangedFiles:
     def _before_read(self, path: Path) -> None:
         """Refuse the resume if the loop reads a file that is ahead.
 
-        A read of a deleted file fails by itself. A script that expects that is only waiting for a sign.
+        A deleted file is not refused here. Either the read fails and `explain` sees the error, or the script expects
+        the failure, as when it polls for a file.
         """
         is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
         if is_wrong and self._refuse is not None and not self._is_exempt(path.name):

@@ -1,4 +1,12 @@
-"""Chooses between zrun's state of the loop and the script's own checkpoint."""
+"""Chooses between zrun's state of the loop and the script's own checkpoint.
+
+zrun's state is preferred, because it resumes exactly. `weigh_own_checkpoint` decides before the state is loaded, and
+`weigh_differences` decides again if the resume turns out not to be exact.
+
+The `Tracker` follows the script's file operations and its own checkpoints. Its `handover` gives the newest checkpoint
+to a restarted script, its `resumption` knows whether the script has loaded one, and its `ledger` keeps `entries` for
+later attempts.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -20,7 +28,10 @@ _TOLERATED: Final = {
 
 
 def has_own_checkpoint(tracker: Tracker) -> bool:
-    """Return whether the script has a checkpoint to count on. An export is none, nor one that it has not accepted."""
+    """Return whether the script has loaded a checkpoint of its own, or a restart could give it one.
+
+    An exported model does not count. Nor does a checkpoint that zrun has given up passing to the script.
+    """
     with tracker.paused():
         newest = tracker.handover.newest
         if newest is None or newest.is_export:
@@ -36,6 +47,7 @@ def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> F
         RefusalError: If more than the generators or the data order differ, or the script `has_checkpoint`.
 
     """
+    # The cause is the first part that differs. But neither tolerated part could explain other learning rates.
     cause = Part.RATES if Part.RATES in reasons else next(part for part in Part if part in reasons)
     if has_checkpoint or cause not in _TOLERATED:
         raise RefusalError(reasons[cause])
@@ -44,7 +56,10 @@ def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> F
 
 
 def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> tuple[str | None, bool]:
-    """Return why the state is not used, if so, and whether the script must first be given its checkpoint."""
+    """Return the reason not to use zrun's `state`, and whether the script must restart to get its own checkpoint.
+
+    The result is `(None, False)` if the state is to be used.
+    """
     with tracker.paused():
         checkpoint = tracker.handover.newest
         has_loaded = tracker.resumption.has_resumed()

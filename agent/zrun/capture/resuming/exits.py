@@ -2,6 +2,9 @@
 
 The script's objects may be half restored then, and its `finally` blocks might save them over a good checkpoint. So the
 rank reports the error and exits, without unwinding the script.
+
+After a *refusal*, the next attempt leaves the resume to the script. After any other error, it tries zrun's state again.
+The *saved pass* is the iteration of the loop at which that state was taken.
 """
 
 import os
@@ -59,7 +62,10 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
 
 
 def end_before_resume(rank: RankContext, error: BaseException | None, *, has_begun: bool) -> None:
-    """Handle a script that has ended before it came to the saved pass. An error of its set-up stays its own."""
+    """Handle a script that has ended before it came to the saved pass. An error of its set-up stays its own.
+
+    `has_begun` tells whether the script had finished its set-up and entered the outermost loop.
+    """
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)

@@ -1,8 +1,22 @@
-"""Leads a restarted script back to the saved pass of each loop, and restores the state on the way.
+"""Leads a restarted script back to the saved *pass*, or iteration, of each loop, and restores the state on the way.
 
-The script runs from its first line, with its loops edited (rewriting.py). Each loop skips its body until its targets
-have the saved values. An outer loop then runs its body as far as the next loop, which skips in turn. Once the innermost
-loop is there, `_finish` restores all variables, and compares them with the saved ones.
+The script runs from its first line, with its loops edited to call a Reentry (rewriting.py). For a state that was taken
+in epoch 2 at batch 40:
+
+    for epoch in range(9):                  enter(0) loads the state; skips(0) is true for epochs 0 and 1
+        lr *= 0.5                           the *prologue* runs again; enter(1) then restores `lr`
+        for i, batch in enumerate(loader):  skips(1) is true until `i` is 40, and then calls `_finish`
+
+`_finish` restores all variables, and compares them with the saved ones. If the resume cannot be exact, it is *refused*
+with a RefusalError, and the next attempt leaves the resume to the script.
+
+    nest       the *step loop*, which takes the training steps, and the loops around it
+    header     the expression after `in`; its *layers* are the nested iterables, here the enumerate and the loader
+    feeders    the generators and iterator objects from which the step loop's header draws
+    mark       what identifies a pass: the integers among the loop's targets, and a digest of all targets
+    graph      the saved form of the script's variables; the *facts* are saved beside it, and include the marks
+    LoopPass   one whole run through a DataLoader. A restored one *serves* stand-ins for the batches that were read
+               before, so that `enumerate` counts them, and is *in place* once it has served them all
 """
 
 import ast
@@ -95,6 +109,7 @@ class Reentry:
         self.is_over = False
         self.graph = Graph()
         self.changed: set[str] = set()
+        """The paths of the values that training had changed before the save."""
         self.was_edited = False
 
         self._host = host
@@ -109,9 +124,12 @@ class Reentry:
 
         self._saved: Mapping[str, Any] = {}
         self._facts: Facts | None = None
+        """None until the state has been loaded, like `_components` and `_loaded`."""
         self._components: LoopComponents | None = None
         self._loaded: Loaded | None = None
+        """Checksums of the loaded weights and copies of the buffers, to notice or undo what the prologue does."""
         self._generators: dict[str, Any] = {}
+        """The states of the global random generators, as they were loaded."""
         self._edited: list[str] = []
         self._has_restored_variables = False
         self._has_own_checkpoint = False
@@ -130,6 +148,7 @@ class Reentry:
 
         self._differences: dict[Part, str] = {}
         self._risks = 0
+        """How many resume risks the rank had reported when the state was loaded."""
 
     @property
     def has_begun(self) -> bool:
@@ -388,11 +407,15 @@ class Reentry:
         return restorer
 
     def _check_set_up(self, frame: FrameType, overridden: Sequence[tuple[Node, str]]) -> None:
-        """Name the settings that the set-up has given other values than before, and that now have the saved ones."""
+        """Name the settings that the set-up has given other values than before, and that now have the saved ones.
+
+        Raises RefusalError if the outermost header uses such a setting, because it has been evaluated already.
+        """
         assert self._facts is not None
         late = {f"{scope.name}.{name}" for scope in self._nest.scopes(frame, only_live=False) for name in scope.late}
         paths = [path for holder, path in overridden if _is_setting(holder, path) and path not in late]
 
+        # If the set-up loads a checkpoint, any value that training changes may have come from there.
         if (header := self._nest.headers.get(0)) is not None:
             read_checkpoint = self._facts.read_checkpoint or self._has_own_checkpoint
             for path in [*paths, *(self.changed if read_checkpoint else ())]:
@@ -507,9 +530,10 @@ class Reentry:
 
 
 def _is_setting(holder: Node, path: str) -> bool:
-    """Whether it is a variable, or looks like a part of a configuration or of the data.
+    """Return whether the value at `path` is a variable, or looks like a part of a configuration or of the data.
 
-    Other values often change in the first step only, which the surveys cannot tell from an edit.
+    Other values often change in the first step only. zrun first looks at the variables after that step, so it would
+    mistake such a change for an edit of the set-up. A path with one dot, such as `main.lr`, is a variable.
     """
     is_variable = holder["kind"] == Kind.SCOPE or (path.count(".") == 1 and "[" not in path)
     is_near = holder["path"].count(".") == 1 and "[" not in holder["path"]

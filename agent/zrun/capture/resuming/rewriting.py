@@ -1,4 +1,6 @@
-"""Edits the loops of a nest so that a restarted script can skip to a saved pass. Line numbers stay as they are.
+"""Edits the loops around the training step, so that a restarted script can skip to the saved pass of each.
+
+Line numbers stay as they are. `level` is 0 for the outermost loop, and reentry.py answers the calls. A loop becomes:
 
 try:
     HOOKS.enter(level)

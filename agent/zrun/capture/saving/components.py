@@ -1,9 +1,12 @@
-"""Joins the script's models and optimizers to a TrainState, which knows about devices, shards and DDP's buckets.
+"""Finds the script's models and optimizers, and joins them to a TrainState, which saves them.
 
-The set is fixed at the first safe point. A module that appears later, such as an average, is an ordinary object of the
-graph. A restart finds each member by its route, before it has read the graph.
+A TrainState knows about devices, shards and DDP's buckets. All other objects are saved in the *graph* of the script's
+variables. The models and optimizers are chosen once, when the saving begins. A module that appears later, such as an
+average, is an ordinary object of the graph.
 
-A *route* is a scope's name, followed by the attribute names and positions that lead from there to an object.
+A restart must find them before it has read the graph, so each has a *route*: the name of a function or module (a
+*scope*), and then attribute names and positions. `["main", "trainer", "nets", 0]` leads to `trainer.nets[0]` in
+`main()`. Routes avoid the *late* variables, which the training loops assign, because a restart may not have those yet.
 """
 
 from collections.abc import Iterator, Mapping
@@ -113,6 +116,9 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
     return value
 
 
+# Saving what was found
+
+
 class Loaded(NamedTuple):
     """What a restore has put into the LoopComponents."""
 
@@ -121,7 +127,11 @@ class Loaded(NamedTuple):
 
 
 class LoopComponents(TrainState):
-    """The TrainState of a loop. `variables` is its only extra."""
+    """The TrainState of a loop. `variables` saves the graph, and is its only part besides models and optimizers.
+
+    A resume loads it, and then runs the *prologue* again, which is the code at the start of the epoch. `remember` and
+    `undo_prologue` surround that code, so that it does not take effect twice.
+    """
 
     def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:
         in_models = {id(parameter) for model in models for parameter in model.parameters()}

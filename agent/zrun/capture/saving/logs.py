@@ -1,4 +1,8 @@
-"""Knows the script's open files, and the sizes of its logs."""
+"""Knows the script's open files, and the sizes of its logs.
+
+The `Tracker` reports the script's file operations. Its *ledger* is a record for later attempts, which learn from it
+which logs to protect from their set-up.
+"""
 
 import os
 from collections.abc import Mapping
@@ -50,7 +54,11 @@ class Logs:
             self._appended.add(path)
 
     def sizes(self) -> dict[str, int]:
-        """Enter the logs in the ledger, and return their sizes. Of too many, those that were emptied come first."""
+        """Enter the logs in the ledger, and return their sizes.
+
+        At most `_MAX_MEASURED` are measured. Logs that the script has emptied come first, because a restart would empty
+        them again.
+        """
         writers = open_files()
         logs = {*self._appended, *writers.values()}
         if len(self._known) < _MAX_LOGS:

@@ -1,6 +1,15 @@
-"""Takes all of a loop's state other than its models and optimizers, as one extra of the TrainState.
+"""Takes all of a loop's state other than its models and optimizers. The TrainState saves it along with those.
 
-That is the graph of the script's variables, the passes over its DataLoaders, and the position of each loop.
+The state is a dict:
+
+    "graph"    the script's variables, as a *survey* (one walk over them) has found them, and the `Facts`
+    "passes"   the position of each pass over a DataLoader that is under way
+    "idle"     the persistent workers of the other DataLoaders
+
+The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A loop's *header* is
+the expression after `in`, and its *feeders* are the generators from which that draws. The *surroundings* are torch's
+global settings and the environment. The `_check` methods *refuse*, with a RefusalError, a state from which the loop
+could not resume exactly.
 """
 
 import ast
@@ -82,8 +91,8 @@ def digest_sources(history: History) -> dict[str, int]:
 class LoopState:
     """Between `reach` and `leave`, the script is at the top of the step loop, and the state can be taken.
 
-    It is taken only when the TrainState asks for it, so that the account for snapshots pays. A refusal is kept in
-    `refusal`, because the TrainState's callers turn every error into a failed snapshot.
+    It is taken only when the TrainState asks for it, so that the time counts towards the cost of the snapshot. A
+    refusal is kept in `refusal`, because the TrainState's callers turn every error into a failed snapshot.
     """
 
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
@@ -210,8 +219,9 @@ class LoopState:
     def _check_headers(self, now: Mapping[Watched, Any]) -> None:
         """Refuse an inner loop whose header names a value that may have changed since that loop began.
 
-        Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
-        only the outer loops can assign.
+        A resume evaluates `range(count)` again with the saved `count`, which is wrong if the loop's body has changed
+        it. Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
+        only the outer loops can assign. `now` has a fingerprint of each value that a header names.
         """
         marks, before = self._previous
         self._previous = self.marks, now
@@ -226,6 +236,7 @@ class LoopState:
             ]
             if models:
                 raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
+            # The outer loops explain a change only if one of them has moved on since the previous survey.
             is_same_run = marks[:number] == self.marks[:number]
             for place in changed:
                 is_named = place.name in (header.variables if place.is_variable else header.attributes)
@@ -241,6 +252,7 @@ class LoopState:
             raise RefusalError("no variable leads to the optimizer any more")
         for index, loader in survey.loaders.items():
             dataset = nodes[index]["members"].get("dataset")
+            # A node refers to another as `[index]`.
             if type(dataset) is list and loader.persistent_workers:
                 prefix = f"{nodes[dataset[0]]['path']}."
                 assigned = (path for path in self.history.changed if not path.endswith(CONTENT))

@@ -1,6 +1,10 @@
 """What a restart must know before the script runs: the loops to edit, and the conditions of a resume.
 
 It is a ledger entry, because the states themselves can be read only once the script has set its ranks up.
+
+The *ledger* is the job's record of the script's saves and files, which later attempts read. The *nest* is the *step
+loop*, which takes the training steps, together with the loops around it. A statement's *name* is a digest of its
+content, which survives edits elsewhere in the file.
 """
 
 import ast
@@ -56,7 +60,7 @@ class LoopPlan:
     def find_nest(self, ranks: int | None, arguments: list[str] | None) -> Nest:
         """Return the loops in today's source. Raises RefusalError if this attempt cannot continue the states.
 
-        None stands for what is checked elsewhere.
+        Pass None for `ranks` or `arguments` to skip that check.
         """
         if self.python != python_version():
             raise RefusalError(f"it was saved by Python {self.python}", lasting=False)
@@ -111,7 +115,14 @@ def read_plan(entry: Entry) -> LoopPlan:
 
 
 def newest_entry(entries: Sequence[Entry]) -> Entry | None:
-    """Return the entry that decides what a restart does: a plan, a refusal or none. They are ordered by attempt."""
+    """Return the entry that decides what a restart does, or None. `entries` are ordered by attempt.
+
+    Usually that is the newest plan or refusal. There are two exceptions:
+
+    - A `lasting` refusal, which says that the loop can never be resumed, wins over any plan.
+    - A refusal is ignored if zrun's state only gave way to the script's newer checkpoint (STATE_GAVE_WAY), and a later
+      attempt gave up passing that checkpoint to the script (OPTION_GIVEN_UP).
+    """
     relevant = [entry for entry in entries if entry["event"] in {PLANNED, REFUSED}]
     if given_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
         # The state was refused only in favour of the script's save, which did not load.

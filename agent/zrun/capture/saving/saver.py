@@ -1,6 +1,7 @@
 """Decides at which steps a captured loop is saved, and saves it.
 
-Reaching the loop's safe point takes a line trace. So unlike other savers, this one is first asked whether it is due.
+The loop can be saved only at the top of its body, the *safe point*, and reaching that takes a line trace. So unlike
+other savers, this one is first asked whether it is due.
 """
 
 import signal
@@ -28,19 +29,25 @@ from zrun.watch.steps.training import training_of
 _LOOK_EVERY_S: Final = 30.0
 _LATENESS: Final = 1.25
 _REPORT_S: Final = 2.0
-"""As in the coordinator: the script's save is given up once it is late by that factor of its interval and this time."""
+"""The script's next save is awaited for `_LATENESS` times its interval plus these seconds, as by the coordinator."""
 
 
 class LoopSaver(Saver, DiskPolicy):
-    """Saves through the job's StateSequence. On every rank, and for each step:
+    """Saves into the job's series of snapshots and checkpoints, the StateSequence. Each step, on every rank:
 
-        is_due          when the step is counted. If it is not, the step ends at once, and nothing is saved.
-        arrive          otherwise, where the trace has ended. The step ends there.
+        is_due           Capture asks when the step is counted. If no save is due, the step ends at once.
+        arrive           Capture calls it where the trace has ended.
+        snapshot, save   Training calls them as it ends the step.
+        depart           Capture calls it after the step has ended.
 
-    A resume may still be refused. So after its save for a stop, it delays the stop by a few steps, which a resume then
-    compares. A preemption also waits for the script's own save if that is due soon, and saves once more after it.
+    A stop has up to three stages, because zrun may later refuse to resume from its state:
 
-    `guard` gets every RefusalError that the ranks have agreed on. `on_first_state` is called once one is taken.
+    1. The state is saved.
+    2. Training goes on for a few steps, with which a resume will compare its own.
+    3. In a preemption, it also goes on until the script's own save, if that is due soon. The state is then saved again.
+
+    `tracker` counts the script's own saves. `guard` catches every RefusalError that the ranks have agreed on.
+    `on_first_state` is called when the first state has been taken.
     """
 
     saves_state = True
@@ -62,7 +69,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._has_arrived = False
         """All ranks are at the top of the step loop."""
         self._snapshot_delay: EverySeconds | None = None
-        """Holds snapshots back until their time budget covers the digests of large data, which it cannot foresee."""
+        """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
         self._began = time.monotonic(), self._training.step
 
         self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
@@ -70,7 +77,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._follows_save = False
         """The script has saved, and the next safe point gets a snapshot, so that a restart need not use that save."""
         self._awaits_save_until = 0.0
-        """During a preemption, the Unix time until which rank 0 waits for the script's next save."""
+        """During a preemption, the Unix time until which rank 0 waits for the script's next save. Otherwise 0."""
 
     def start(self, components: TrainState, training: str) -> None:
         """Join the Training's savers, after the StateSaver has adopted or restored the components. Collective."""
@@ -198,6 +205,7 @@ class LoopSaver(Saver, DiskPolicy):
     def _begin_save_for_stop(self) -> bool:
         """Return whether this is the stop's first save, or the one that follows the script's. Collective."""
         count = self._tracker.finished_saves.count
+        # `stop_step` is set only after the stop's first save.
         if self._training.stop_step is None:
             self._seen_saves = count
             self._awaits_save_until = self._time_of_awaited_save()

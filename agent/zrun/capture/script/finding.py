@@ -1,6 +1,10 @@
 """Finds the nest around an optimizer's step, and refuses one that a restart could not enter again.
 
 The *nest* is the loop that takes the training steps, together with the loops around it, in whatever functions.
+
+A restart enters it again by evaluating each loop's *header*, the expression after `in`, and skipping to the saved
+iteration. Each loop is a *level*, and level 0 is the outermost. To *refuse* is to raise RefusalError, after which zrun
+leaves the resume to the script.
 """
 
 import ast
@@ -38,10 +42,11 @@ def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
 def find_nest(
     innermost: FrameType, around_backward: Collection[LoopKey], reads_loader: Callable[[CodeType, range], bool]
 ) -> tuple[Nest, FrameType] | None:
-    """Return the nest around an optimizer's step and the step loop's frame, or None if it is in no loop.
+    """Return the nest around an optimizer's step and the step loop's frame, or None if the step is in no loop.
 
-    The step loop is the outermost one whose header `reads_loader`, or else the innermost one that is also
-    `around_backward`. Raises RefusalError if the nest could not be entered again.
+    The candidates are the loops on the stack that also enclosed `backward()`, which `around_backward` lists. The step
+    loop is the outermost candidate whose header reads from a DataLoader, or else the innermost candidate.
+    `reads_loader` tells that from a header's lines. Raises RefusalError if the nest could not be entered again.
     """
     loops = loops_around(innermost)
     if around_backward:

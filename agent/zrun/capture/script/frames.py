@@ -1,4 +1,8 @@
-"""Reads and writes the variables of a frame that is running or suspended."""
+"""Reads and assigns the variables of the script's classes and frames, so that they can be saved and restored.
+
+A `Scope` is a named set of variables. The first section presents a class as a scope, because a counter may be a class
+attribute. The second gives access to a frame that is running or suspended.
+"""
 
 import ast
 import ctypes
@@ -29,9 +33,12 @@ class Scope:
     variables: Mapping[str, Any]
     assign: Callable[[dict[str, Any]], object]
     late: frozenset[str] = frozenset()
-    """The variables that the loops assign, and that may so refer to other objects than after the set-up."""
+    """The variables that the training loops assign. After a restart's set-up, they may be missing or differ."""
     position: int | None = None
-    """The position of a suspended generator."""
+    """For a suspended generator, the offset of its current instruction."""
+
+
+# Classes
 
 
 def data_of_class(kind: type) -> dict[str, Any]:
@@ -43,7 +50,11 @@ def data_of_class(kind: type) -> dict[str, Any]:
 
 
 def scope_of_class(kind: type) -> Scope:
-    """Return the data of a class, and those of its methods that were assigned to it or may have state of their own."""
+    """Return a scope with the data attributes of a class, and with the methods that need watching.
+
+    A method needs watching if it was assigned from outside, as in `Net.forward = patched`, or if it may keep state. It
+    is listed as `forward[method]`, and such an entry is never assigned back to the class.
+    """
     variables = data_of_class(kind)
     for name, member in vars(kind).items():
         method: Any = member.fget if type(member) is property else member
@@ -51,6 +62,7 @@ def scope_of_class(kind: type) -> Scope:
         is_assigned = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
         is_generated = is_special(name) and is_assigned  # as by dataclass
         is_watched = (is_assigned and not is_generated) or _may_have_state(method)
+        # The prefix covers Python's own `__annotations__`, `__annotate_func__` and the like.
         if name not in variables and not name.startswith("__annotat") and is_watched:
             variables[f"{name}[method]"] = method
     return Scope(f"{kind.__module__}.{kind.__qualname__}", variables, functools.partial(_assign_to_class, kind))
@@ -70,6 +82,9 @@ def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
     for name, value in changes.items():
         if not name.endswith("]"):
             setattr(kind, name, value)
+
+
+# Frames
 
 
 def check_python() -> None:
@@ -116,7 +131,10 @@ def is_special(name: str) -> bool:
 
 
 def _exchange(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
-    """Assign `changes` to a frame's variables, and return a copy of all of them."""
+    """Assign `changes` to a frame's variables, and return a copy of all of them.
+
+    Before Python 3.13, a function's `f_locals` is only a copy, which `PyFrame_LocalsToFast` writes back.
+    """
     is_copy = _COPIES_VARIABLES and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
     if is_copy and (line := _line_that_keeps_locals(frame.f_code, frame.f_code.co_filename)):
         place = syntax.describe_line(frame.f_code.co_filename, line)

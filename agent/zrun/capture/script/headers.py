@@ -2,6 +2,9 @@
 
 The *header* is the expression after `in`. `read_header` finds in the source which names it depends on. `layers_of`
 takes its live value apart: `enumerate(tqdm(loader))` has an enumerate, a progress bar and a loader as its *layers*.
+
+The aim is to notice a header that would give other items the second time, such as `torch.randperm(n)`, or
+`range(count)` after `count` has changed. zrun then refuses to resume the loop.
 """
 
 import ast
@@ -55,10 +58,13 @@ class Header:
         return None
 
 
+# The header's source
+
+
 def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
     """Collect the names in a header, and in the functions that it may call. `texts` has the script's files.
 
-    The outermost loop's first value does not count: its passes are found by their values.
+    In an outermost `range(start, epochs)`, `start` does not count, because a resume finds the epoch by its number.
     """
     nodes = list(_relevant(loop.iter, skips_start=is_outermost))
     variables = {node.id for node in nodes if isinstance(node, ast.Name)}
@@ -169,6 +175,9 @@ def yields(statement: ast.stmt) -> bool:
     return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(statement))
 
 
+# The header's live value
+
+
 def layers_of(iterable: Any) -> list[Any]:
     """Return an iterable and those that it draws from, as far as they are built in or progress bars."""
     layers = [iterable]
@@ -196,7 +205,10 @@ def is_counted(layers: list[Any]) -> bool:
 
 
 def keeps_state(layer: Any, *, is_saved: bool) -> bool:
-    """Whether a layer of an outer loop's header has state that a resume would lose. Only a step loop's is traced."""
+    """Return whether a layer of an outer loop's header has state that a resume would lose.
+
+    A layer `is_saved` if a variable leads to it. Only for the innermost loop does zrun also save the other layers.
+    """
     kind = type(layer)
     if kind.__module__.partition(".")[0] in {"torch", "tqdm"}:
         return False
@@ -209,7 +221,10 @@ def keeps_state(layer: Any, *, is_saved: bool) -> bool:
 
 
 def _carries_variables(code: CodeType) -> bool:
-    """Whether a generator computes a value between its items, and keeps it for later without yielding it."""
+    """Whether a generator computes a value between its items, and keeps it for later without yielding it.
+
+    An example is `size` in `while True: yield data[:10]; size += 1`.
+    """
     function = syntax.source_of(code.co_filename).scope_of(code)
     if not isinstance(function, ast.FunctionDef):
         return code.co_name != "<genexpr>"
@@ -227,7 +242,7 @@ def _carries_variables(code: CodeType) -> bool:
 
 
 def hidden_position(layers: list[Any]) -> str | None:
-    """Return the name of a layer whose position follows neither from the items nor from the feeders."""
+    """Return the name of a layer from itertools whose position shows neither in the items nor in any variable."""
     for layer in layers:
         kind = type(layer)
         is_known = kind is itertools.count or (kind is itertools.islice and is_counted(layers))

@@ -1,4 +1,17 @@
-"""The loops around the training step, and the script's scopes while it is inside them."""
+"""The loops around the training step, and the script's scopes while it is inside them.
+
+The *nest* is the *step loop*, which takes the training steps, together with the loops around it. In this script, the
+nest has two levels and two calls:
+
+    def train():
+        for batch in loader: ...    # level 1, the step loop, at depth 2
+    def main():
+        for epoch in range(9):      # level 0, at depth 1
+            train()                 # the call at depth 1
+    main()                          # the call at depth 0
+
+A *scope* has the variables of one frame or module. A loop's *header* is the expression after `in`.
+"""
 
 import ast
 import functools
@@ -50,6 +63,7 @@ class Nest:
         """The current statement of each of the script's frames, except the last."""
         self._step_code: CodeType | None = None
         self._marker: Callable[[], object] = lambda: None
+        """After `bind`, a weak reference to the `_FrameMarker` in the frame of the outermost loop."""
 
     @functools.cached_property
     def headers(self) -> dict[int, Header]:
@@ -105,7 +119,10 @@ class Nest:
     # Scopes
 
     def scopes(self, innermost: FrameType, *, only_live: bool) -> list[Scope]:
-        """Return the scopes of the script's frames and modules. `only_live` is for the top of the step loop."""
+        """Return the scopes of the script's frames and modules.
+
+        `only_live` leaves out the variables that will not be read again. It is valid only at the top of the step loop.
+        """
         scopes: list[Scope] = []
         for depth, frame in enumerate(self.own.frames(innermost)):
             if only_live:
@@ -117,6 +134,7 @@ class Nest:
             # A function may be named like a module or another function, but each scope needs a name of its own.
             while name in sys.modules.keys() - {"__main__"} or any(name == scope.name for scope in scopes):
                 name += "()"
+            # The variables that the loops assign. In a function that they call, those are all.
             late = frozenset(variables) if depth > self.levels[0].depth else self._assigned(depth)
             scopes.append(Scope(name, variables, partial(frames.assign, frame), late))
 

@@ -3,6 +3,13 @@
 An EpochReader does the work. It skips the earlier batches without loading them, and loads the last few again. A loop's
 header may wrap the loader in `enumerate`, tqdm or a prefetcher, which must count the skipped batches too. So a restored
 pass first *serves* as many batches as had been read, with one batch standing in for all that were skipped.
+
+For example, a pass that was saved after 40 batches keeps up to three reloaded ones. With batches 38 to 40, it serves
+batch 38 for the first 38 reads, and then 39 and 40. It is then *in place*, and after `end_serving` it reads batch 41.
+The script trains on no stand-in, because the loop skips its body meanwhile.
+
+A `Guard` is a context manager that catches the errors of zrun's own code, so that they do not reach the script. A
+RefusalError says that the loop cannot be resumed exactly.
 """
 
 # ruff: noqa: SLF001 - torch's loader has no public names for its iterators
@@ -115,7 +122,10 @@ def pass_of(iterator: Any) -> LoopPass | None:
 
 
 def _premises_of(loader: Any) -> dict[str, Any]:
-    """Return what a pass takes from its loader at its beginning. A resume begins it again, with later values."""
+    """Return what a pass takes from its loader at its beginning. A resume begins it again, with later values.
+
+    Each key completes the message "training changes ...", which `state_of` raises if its value has changed.
+    """
     name = type(loader.dataset).__name__
     premises: dict[str, Any] = {}
     premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
@@ -307,7 +317,11 @@ class Passes:
             self._is_restoring = False
 
     def restore(self, number: int, state: Mapping[str, Any], iterator: Any, loader: Any, *, serves: bool) -> Any:
-        """Continue a saved pass. Return `iterator`, which then reads from that, or a new one if it is None."""
+        """Continue the saved pass `number`, and return an iterator that reads from it.
+
+        That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it first serves stand-ins
+        for the batches that had been read.
+        """
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
         _rewind(loader, state.get("counters", []))
@@ -360,10 +374,13 @@ def _begin_again(loader: Any) -> Any:
 
 
 class _Replay(Iterator[Any]):
-    """Begins a pass at its first read, when the EpochReader has prepared the skipping, and keeps the last batches.
+    """The iterator through which an EpochReader returns to its saved batch. It keeps the last batches for serving.
 
-    The reader applies the generators for the last `RECORDED` reads. If the first read `is_reread`, those of the start
-    of the pass must still be applied before it.
+    Usually it begins the pass only at its first read, when the reader has prepared the skipping. It then sets the
+    random generators to `first_read`, so that the sampler shuffles as before.
+
+    The reader itself sets the generators for the last `RECORDED` reads. `is_reread` says that the pass's first read is
+    among them. The pass then begins at once, while the generators are still those of its start.
     """
 
     RECORDED: Final = 2

@@ -4,6 +4,9 @@ Those are the first parts of an expression that calls the step loop, and the man
 outermost loop, a resume would compute them again, from the weights and variables of a later moment.
 
 For example, in `history.append((evaluate(), train_epoch()))`, the result of `evaluate()` is in no variable.
+
+The *nest* is the *step loop*, which takes the training steps, together with the loops around it. To *refuse* is to
+raise RefusalError, after which zrun leaves the resume to the script.
 """
 
 import ast
@@ -49,6 +52,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
     assigned = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
 
     for node in _operands(root):
+        # Only an operand that ends before the current call begins has been computed already.
         if (syntax.last_line(node), node.end_col_offset or 0) > (line or 0, column or 0):
             continue
         if isinstance(node, ast.Call):
@@ -70,7 +74,10 @@ def _operands(node: ast.AST) -> Iterator[ast.expr]:
 
 
 def _computes_state(item: ast.withitem, texts: Mapping[str, str]) -> bool:
-    """Whether it makes one of the script's own managers, which computes a value other than a time when entered."""
+    """Return whether a `with` item creates a context manager of the script's that computes a value when entered.
+
+    An example keeps `backup = copy(weights)` until its exit. A timer that only reads a clock does not count.
+    """
     if not isinstance(item.context_expr, ast.Call):
         return False
 

@@ -2,6 +2,11 @@
 
 A loop can be resumed only from the top of a pass, but no hook of zrun runs there. So after the optimizer's step,
 `sys.settrace` reports the loop's lines, until the header has run and the body begins again.
+
+The *header* is the expression after `in`. While it runs, the trace also collects its *feeders*: the generators and
+iterator objects that produce the next item, whose variables must be saved too.
+
+The `dynamo` decorators keep torch.compile from compiling the trace functions.
 """
 
 import dis
@@ -29,6 +34,7 @@ class Feeders:
 
     def __init__(self, loop_frame: FrameType) -> None:
         self._chain = {loop_frame}
+        """The loop's frame, and the frames of generators and `__next__` methods that were called from the chain."""
         self._generators: list[FrameType] = []
         self._objects: list[Any] = []
 
@@ -66,7 +72,10 @@ class Feeders:
         return scopes
 
     def counters(self) -> list[Any]:
-        """Return the integers and places that tell how far the generators have come, also those that are not live."""
+        """Return how far each suspended generator has come, as `[instruction offset, [[name, integer], ...]]`.
+
+        Unlike `scopes`, it includes the variables that the generator will not read again.
+        """
         counters: list[Any] = []
         for frame in self._generators:
             if frame.f_code.co_code[frame.f_lasti] not in _RETURNS:
@@ -137,6 +146,7 @@ class Tracer:
 
     @dynamo.skipped
     def _on_event(self, frame: FrameType, event: str, argument: Any) -> None:
+        """Follow the loop's frame: through the rest of the body, through the header, and to the body's first line."""
         if event == "exception":
             self._has_raised |= not issubclass(argument[0], StopIteration)
         elif event == "return" or (event == "line" and frame.f_lineno not in self._lines):

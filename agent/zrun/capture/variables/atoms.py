@@ -1,7 +1,8 @@
-"""Converts immutable values to JSON and back. Anything else is a node of the graph.
+"""Converts immutable values, or *atoms*, to JSON and back. The script's other values are saved by survey.py.
 
-Plain scalars stand for themselves, and any other atom is a dict with one key, which is stored. Classes, functions and
-modules are saved by name. Decoding imports nothing and calls none of the script's code.
+Plain scalars stand for themselves. Any other atom is a dict with one key: `range(3)` is `{"range": [0, 3, 1]}`. The
+keys are part of the stored format. Classes, built-in functions and modules are saved by name. Decoding imports nothing
+and calls none of the script's code.
 """
 
 import datetime as dt

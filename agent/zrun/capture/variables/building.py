@@ -1,6 +1,21 @@
-"""Makes a value of each kind from its node, and changes one in place. It calls none of the script's constructors.
+"""Makes a saved value anew, or changes a live one in place, for restoring.py. It calls no constructor of the script.
 
-restoring.py calls it. A node's `shape` and `content` are as views.py has described them for that kind.
+A *node* is the dict that describes one saved value, and a View describes a live value in the same terms. `shape` is
+what cannot be changed in place, and `content` is what can:
+
+    kind            shape                                     content
+    OBJECT, DICT    [module, class]
+    LIST, TUPLE     [module, class, a deque's maxlen]
+    SET, TEXT       [module, class]                           the encoded items, or the text
+    RANDOM          [module, class, bit generator, device]    [state in hex, its rest, NumPy's seed sequence if any]
+    LOG             the mode's letters after "a"              the path
+    INPUT           the path                                  the position in the file
+    TENSOR, HELD    (not used here)                           requires_grad
+    ITERATOR        "sequence"                                the number of items left
+                    "range", "count"                          the arguments that give the remaining numbers
+                    "enumerate"                               the next index
+
+HELD is a tensor of a model or optimizer. MISSING stands for a value that cannot be made.
 """
 
 import itertools
@@ -166,7 +181,10 @@ def set_content(node: Node, value: Any) -> None:
 
 
 def assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:
-    """Set members of `owner`, by the names that its View has for them."""
+    """Set members of `owner`, by the names that its View has for them.
+
+    A name that ends in `]`, such as `_forward_hooks[0]`, is no attribute. Of those, only a function's are assigned.
+    """
     if kind is Kind.SCOPE:
         owner.assign(changes)
     elif kind is Kind.GENERATOR:

@@ -1,7 +1,7 @@
 """Digests of large values, such as a data set in memory. One that training does not change is not saved.
 
 A resume then requires that the set-up has produced the same value. A sample could miss a change, so each state has a
-digest of the whole. That takes time, which the account for snapshots pays for like any other cost.
+digest of the whole. That takes time, which counts towards the cost of the snapshot.
 """
 
 import marshal
@@ -39,7 +39,12 @@ class NotDataError(Exception):
 
 @dataclass(slots=True)
 class Digests:
-    """Tells, by their paths, which large values training has changed. A value that has changed once stays so."""
+    """Tells, by their paths, which large values training has changed. A value that has changed once stays so.
+
+    `begin` sees each value after the first step, and `if_unchanged` at each save. A sample is compared first, and then
+    the whole. To keep the first step short, `begin` digests whole values only for `_CHEAP_S` in all. The others get
+    their first whole digest at the first save.
+    """
 
     changed: set[str] = field(default_factory=set)
     cost_s: float = 0.0

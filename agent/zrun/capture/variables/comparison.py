@@ -1,6 +1,16 @@
 """The first check of a resume: the live objects must equal the saved graph, down to which of them are the same one.
 
 It needs no deterministic kernels, and names the variable.
+
+The *graph* is the saved form of the script's variables (graph.py). It has a *node*, which is a dict, for each object.
+Immutable values such as numbers are *atoms*, which need no node. A node's `shape` is what cannot be changed in place,
+such as its class, and its `content` is what can. A View describes a live value in the same terms. A node holds
+*references* to its children:
+
+    [index]           another node, which is compared in turn
+    an atom           must be equal
+    a clock reading   need only exist
+    "left"            is left to the script, and not compared
 """
 
 from collections.abc import Mapping
@@ -18,10 +28,12 @@ from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, View
 
 
 class GraphComparison:
-    """Walks the graph and the live objects side by side. `held` is as for a Viewer.
+    """Walks the graph and the live objects side by side.
 
     `_match` pairs a node with the first live value at its place, and queues it. `_compare` then checks that pair, and
     matches its children. Every further reference to the node must lead to the same live object.
+
+    `held` names the models, the optimizers and their tensors by id. Their memory is saved outside the graph.
     """
 
     def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
@@ -80,6 +92,7 @@ class GraphComparison:
         return id(value) not in self._nodes or self._has_no_identity(index)
 
     def _has_no_identity(self, index: int) -> bool:
+        """Return whether any equal object will do for this node, as for a text or a closed file."""
         return self._graph.nodes[index]["kind"] in {Kind.TEXT, Kind.CLOSED}
 
     def _is_like(self, index: int, value: Any) -> bool:
@@ -116,6 +129,7 @@ class GraphComparison:
         if view.kind is Kind.PASS:
             loop_pass = passes.pass_of(value)
             return loop_pass is not None and loop_pass.restored == content and loop_pass.is_in_place
+        # A log's content is its path, and a function's is its line number, which an edit may move.
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
             return True
         if view.kind is Kind.SET and not self._own.may_iterate_over(node["path"].rpartition(".")[2]):
@@ -124,6 +138,7 @@ class GraphComparison:
 
     def _compare_children(self, node: Node, view: View) -> str | None:
         members = node.get("members", {})
+        # A frame may have more variables than were saved, because those that it never reads again are omitted.
         has_dead_variables = view.kind in {Kind.SCOPE, Kind.GENERATOR}
         if not has_dead_variables and (added := view.members.keys() - members.keys()):
             return f"has {min(added)}, which it did not have"

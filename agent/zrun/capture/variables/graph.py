@@ -1,9 +1,9 @@
 """The stored form of the script's variables: numbered nodes, and the tensors that have their larger contents.
 
-A node has the fields of a View, without those that are empty, and a `path` for messages. Where a View has a value, a
+A node is a dict that describes one object (views.py), with a `path` for messages. For each value in that object, the
 node has a *reference*:
 
-    an atom                         see atoms.py
+    an atom                         an immutable value, such as a number (atoms.py)
     [index]                         another node
     {"clock": [name, seconds]}      a reading of a clock, as its distance from the moment of the save
     {"left": true}                  the restarted script keeps its own value
@@ -11,6 +11,13 @@ node has a *reference*:
 The content of a node with memory is {"hex": text}, {"tensor": name} or, if training has not changed it, {"digest":
 text}. If that memory lies inside another node's, `within` has that node and the offset. A node that has only a digest
 lists the nodes that are its `parts` (parts.py). A module or optimizer of the TrainState has its name there in `held`.
+
+For example, after `losses = [0.5, best]` in `main()`, where `best` is node 7, the list has this node:
+
+    {"path": "main.losses", "kind": "list", "shape": ["builtins", "list", None], "items": [0.5, [7]]}
+
+A dict also has `keys`, and an object has its attributes in `members`. The roots are the *scopes*: the script's frames,
+modules and classes, whose members are their variables.
 """
 
 import json

@@ -1,10 +1,10 @@
-"""Notices when training changes the globals of a library. They are not saved, so the loop is then refused.
+"""Notices when training changes the globals of a library. They are not saved, so zrun then stops saving the loop.
 
-It watches the packages that the script's source names: the numbers, flags, words, arrays and random generators in their
-modules and classes, a few levels deep. Something that only appears, such as an entry of a registry, is no change.
+It watches the packages that the script's source names: the numbers, flags, strings, arrays and random generators in
+their modules and classes, a few levels deep. Something that only appears, such as an entry of a registry, is no change.
 
-Python, torch and the services of views.py keep statistics in their globals. There it watches only the plain values that
-the script itself names, such as a counter that it keeps in `builtins`.
+Python, torch and *services* such as logging and wandb keep harmless statistics in their globals. There it watches only
+the plain values that the script itself names, such as a counter that it keeps in `builtins`.
 """
 
 import functools
@@ -34,7 +34,10 @@ _NO_DATA: Final = (type, ModuleType, threading.Thread, *FUNCTIONS)
 
 
 class _Scan(Walker):
-    """One look at some globals. It leaves out the objects that are `saved`."""
+    """One look at some globals. It leaves out the objects that are `saved`.
+
+    The Walker asks `items` and `members` what to enter, and `of_tensor` and `of_object` for fingerprints.
+    """
 
     max_items = 8
     max_depth = 3
@@ -57,6 +60,7 @@ class _Scan(Walker):
                 self.entries[entry.path] = self.fingerprint(value)
 
     def _add_container(self, path: str, container: Any) -> None:
+        """Record a container's length and numbers if it holds numbers, and the strings of a small dict."""
         items = items_of(container, _LOOKED_AT_ITEMS)
         numbers = [item for _, item in items if type(item) in _NUMBERS]
         is_history = bool(numbers) or any(_is_numerical(item) for _, item in items[:1])

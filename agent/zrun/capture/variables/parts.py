@@ -1,7 +1,10 @@
-"""Finds the objects of a graph that are also inside data of which it has only a digest, such as one row of a data set.
+"""Finds the saved objects that are also *parts* of large data, as after `row = dataset[5]`.
 
-A resume must give a variable that very row. A copy would not show later changes of the data, nor pass its own on.
-A *route* is the position of a part at each depth, as `_parts_of` lists them.
+Large data that training does not change is not saved, because a restart's set-up makes it again. A resume must give
+`row` that very row. A copy would not show later changes of the data, nor pass its own on.
+
+So a save calls `find` for each part's *route*, which is its position at each depth: `[5, 0]` for `dataset[5][0]`. A
+resume calls `follow` with those routes. A saved object is known by its *index* among all saved objects.
 """
 
 import gc

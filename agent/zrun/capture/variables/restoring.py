@@ -3,6 +3,17 @@
 Each node is *paired* with at most one live value: the one at the same place, if it has the same kind and shape. That
 value is changed in place, because libraries may refer to it. Other nodes are built without calling a constructor. What
 cannot be built is left out, and the comparison that follows reports it.
+
+The *graph* is the saved form of the script's variables (graph.py). It has a *node*, which is a dict, for each object.
+Immutable values such as numbers are *atoms*, which need no node. A node's `shape` is what cannot be changed in place,
+such as a class or a size, and its `content` is what can. Its `keys`, `items` and `members` (attributes) are
+*references*: an atom, `[index]` for another node, a clock's reading, or a note that the value is *left* to the script.
+
+    View      describes a live value with the same fields as a node
+    scope     the variables of one frame, module or class; the roots of the graph
+    held      the models, the optimizers and their tensors, which the TrainState has loaded already
+    parts     objects inside large data that was not saved, such as one row of a data set
+    MISSING   stands for a value that does not exist or cannot be made
 """
 
 import itertools
@@ -41,7 +52,7 @@ class RestorerHost(Protocol):
 
     graph: Graph
     changed: set[str]
-    """See History."""
+    """The paths of the values that training had changed before the save."""
     was_edited: bool
 
     def is_reading(self, value: Any, name: str) -> bool:
@@ -73,7 +84,8 @@ class GraphRestorer:
     First it pairs nodes with live values. Then `value_of` chooses or makes the value of each node. Last, `_fill` gives
     each value its items and attributes. Because filling comes last, values may refer to each other in cycles.
 
-    Only a `final` pass moves iterators, because before it the loops have yet to advance theirs.
+    A resume makes several passes while the script's loops skip to their saved iterations. Only a `final` pass, after
+    the skipping, moves iterators, because until then the loops advance them.
     """
 
     def __init__(self, resume: RestorerHost, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
@@ -170,6 +182,10 @@ class GraphRestorer:
         return True
 
     def _can_take(self, node: Node, view: View) -> bool:
+        """Return whether a live value of the right kind and shape may stand for the node.
+
+        The content that tells is a function's first line, or a log's path. A text cannot be changed in place.
+        """
         if view.kind is Kind.FUNCTION:  # several may have one name
             return self._resume.was_edited or view.content == node.get("content")
         if view.kind is Kind.LOG:
@@ -375,6 +391,7 @@ class GraphRestorer:
         self._fill_members(node, value, view)
 
     def _note_content(self, node: Node) -> None:
+        """Note that the set-up has given a value another content, unless training explains the difference."""
         if node["path"] + graph.CONTENT not in self._resume.changed:
             self.overridden.append((node, node["path"].removesuffix(".(0)")))  # a storage goes by its tensor
 
@@ -423,7 +440,10 @@ class GraphRestorer:
                     object.__delattr__(value, name)
 
     def _named(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
-        """Return the value for an attribute, or for the item of a dict."""
+        """Return the value for an attribute, or for the item of a dict.
+
+        Its reference is `node[field][place]`. `name` is the attribute's name or the key, and `current` the live value.
+        """
         reference = node[field][place]
         if graph.is_left(reference):
             return current

@@ -1,4 +1,16 @@
-"""Walks all that the script's scopes reach, and turns it into a Graph. It refuses what it cannot see into."""
+"""Walks all that the script's variables reach, and turns it into a Graph. Each save makes one such *survey*.
+
+The *graph* is the saved form of the script's variables (graph.py). It has a *node*, which is a dict, for each object.
+Immutable values such as numbers are *atoms*, which need no node. A node refers to another as `[index]`, and takes its
+fields from the object's View (views.py). A value whose state cannot be seen is *refused* with a RefusalError, and zrun
+then stops saving the loop.
+
+    scope    the variables of one frame, module or class
+    path     the way from a scope to a value, such as `main.trainer.history[loss]`
+    late     said of the variables that the training loops assign, which a restart's set-up may not make
+    held     the models, the optimizers and their tensors, whose memory the TrainState saves
+    header   the expression after `in` of a training loop; the caller checks that the values it names do not change
+"""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -30,7 +42,7 @@ _INLINE_BYTES: Final = 256
 _WATCHED_ITEMS: Final = 16
 _MAX_TENSORS: Final = 16_384
 _MAX_WEIGHT: Final = 4_000_000
-"""The largest weight of a container that training changes."""
+"""The largest container that training may change, measured roughly in scalars (`bulk.weight_of`)."""
 _ADDRESS: Final = 1 << 40
 """A larger key is probably the result of id() or data_ptr()."""
 _MAY_BE_READINGS: Final = frozenset({int, float, datetime})
@@ -85,6 +97,9 @@ class GraphSurvey(Walker):
 
     A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
     loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
+
+    For each value, the Walker yields an entry, `_add` describes it, and `_link` puts its children into `_inside`. The
+    Walker then fetches those through `items` and `members`.
     """
 
     max_depth = 256
@@ -114,6 +129,7 @@ class GraphSurvey(Walker):
         """The items and attributes to follow, from the description of a value until the walk enters it."""
         self._memory: list[_Block] = []
         self._is_late = False
+        """Whether the walk is past all that the set-up's variables reach."""
 
     def run(self, scopes: list[Scope]) -> Graph:
         """Describe the scopes. Raises RefusalError."""
@@ -303,7 +319,10 @@ class GraphSurvey(Walker):
         self._follow([(f"{entry.path}.{name}", member) for name, member in members.items()])
 
     def _named(self, node: Node, name: str, value: Any, owner: Any) -> Any:
-        """Return the reference for an attribute of `owner`, or for an item with a name if that is None."""
+        """Return the reference for the attribute `name` of `owner`. With no `owner`, `name` is a key of a dict.
+
+        Transient values and the flags of signal handlers get LEFT, so that a restarted script keeps its own.
+        """
         path = graph.child_path(node, name, is_member=owner is not None)
         kind = type(value)
         is_variable = type(owner) is Scope
@@ -326,7 +345,11 @@ class GraphSurvey(Walker):
         return reference
 
     def _check_can_be_made(self, entry: Found, view: View) -> None:
-        """Refuse now what a resume would be sure to miss."""
+        """Refuse a value that a resume cannot make, such as a closure or a generator, unless the script will make it.
+
+        The set-up is taken to make what existed at the baseline. So such a value must be neither new nor changed in
+        shape. Late values may be new, because the loops may make them again.
+        """
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
         if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return

@@ -2,6 +2,19 @@
 
 Saving, restoring and comparing all look through this description, so they agree on what the state is. A value that
 fits no kind is refused.
+
+Some examples:
+
+    value              kind       shape                        content   holds
+    [a, b]             LIST       ["builtins", "list", None]             items: a, b
+    Meter()            OBJECT     ["__main__", "Meter"]                  members: its attributes
+    iter([a, b])       ITERATOR   "sequence"                   2 left    items: the list
+    open("data.txt")   INPUT      "data.txt"                   offset
+    a logger           FIXED      ["logging", "Logger"]
+
+A FIXED value is never made, so whatever must be equal after a restart goes into its shape. Immutable values such as
+numbers are *atoms*, and have no View: `atoms.encode` returns MISSING for everything else. The TrainState saves the
+memory of models and optimizers, and `OwnCode` tells the script's modules from libraries.
 """
 
 import array
@@ -46,6 +59,7 @@ class Kind(StrEnum):
     """The kinds of value that a graph can hold. Their strings are stored."""
 
     SCOPE = "scope"
+    """The variables of a frame, a module or a class."""
     LIST = "list"
     """A list or a deque."""
     TUPLE = "tuple"
@@ -76,6 +90,7 @@ class Kind(StrEnum):
     INPUT = "input"
     """A file that is open for reading."""
     LOG = "log"
+    """A file that is open for writing."""
     CLOSED = "closed"
     TABLE = "table"
     """A library's data, which is only compared."""
@@ -148,6 +163,7 @@ SEQUENCE_ITERATORS: Final[tuple[type, ...]] = (type(iter([])), type(iter(())))
 RANGE_ITERATOR: Final = type(iter(range(0)))
 FINITE_ITERATORS: Final = (*SEQUENCE_ITERATORS, RANGE_ITERATOR)
 ENDED: Final = "ended"
+"""The shape of any exhausted iterator."""
 _LOOKED_AT_ROWS: Final = 4
 _MAX_IN_SET: Final = 50_000
 _MAX_DEPTH_IN_SET: Final = 48
@@ -241,6 +257,7 @@ class Viewer:
         raise UnseenError(f"a {type(value).__name__} with the layout {value.layout}")
 
     def _of_callable(self, value: Any) -> View:
+        """View a callable. Closures and defaults count for the script's functions, and for a library's closures."""
         kind = type(value)
         if kind is MethodType:
             return View(Kind.METHOD, items=[value.__func__, value.__self__])
@@ -396,7 +413,8 @@ def _is_exported(function: Any) -> bool:
 def _of_cache(cache: Any) -> View:
     """View a function under `lru_cache`.
 
-    A resume makes the calls again. That cannot give back a random number, so their count is then in its shape.
+    A resume refills the cache by making the calls again, which would draw other random numbers. So if the function
+    draws any, the shape includes the number of its immutable results. A change of that number is then refused.
     """
     entries = caches.entries_of(cache)
     results = [result for _, result in entries]
