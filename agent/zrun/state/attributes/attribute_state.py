@@ -3,6 +3,18 @@
 Each attribute gets a fingerprint when training begins. From its first change on it is saved, or else reported. What
 stays unchanged, such as a vocabulary or a large frozen model, is left to the restarted script. `restoration` decides
 which of the saved values a resume puts back.
+
+This serves Trainer and Lightning. An *owner* is an object whose attributes are saved, such as a callback. The *finder*
+lists the attributes, and one such listing is a *survey*. *Start hooks* are the callbacks for the start of training and
+of an epoch. The state has a record for each path `owner.attribute`, with one of these keys:
+
+    "state"       the result of the value's state_dict()
+    "module"      the parameters and buffers of a module
+    "generator"   the state of a random generator
+    "tensors"     any other value, even a plain number
+    "omitted"     why the value could not be saved; empty if a start hook has made it and it has not changed since
+
+A record's "outline" describes the value that the set-up gave the attribute, so that a resume notices an edit.
 """
 
 import re
@@ -91,6 +103,13 @@ class AttributeState:
     the first epoch on `state_dict` raises CheckpointError. With `restores_state_dicts`, that includes the owners'
     state_dict(). Unchanged tensors of the owner named `data` are never saved, because they may be this rank's part of
     the data.
+
+    Fingerprints are taken up to three times before the first step. Each time, some new values are chosen for saving
+    even if they never change again:
+
+        the constructor   values with small tensors
+        training_began    values with tensors
+        epoch_began       all values, at its first call
     """
 
     zrun_stored_name: Final = "Holdings"
@@ -118,10 +137,12 @@ class AttributeState:
         self._objects: dict[str, type] = {}
         """The objects that the set-up and the start hooks create, by path. A restart has them too."""
         self._changed: set[str] = set()
+        """The paths that every state saves from now on."""
         self._created: set[str] = set()
         """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
 
         self._training = False
+        """Whether the first epoch has begun."""
         self._has_stepped = False
         self._restoration: Restoration | None = None
         self._saved_hooks: dict[str, int] | None = None
@@ -178,7 +199,10 @@ class AttributeState:
         return survey
 
     def _try(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
-        """Find out before the first step whether a value can be saved."""
+        """Find out before the first step whether a value can be saved.
+
+        If it can, and is `wanted`, every state saves it. `by_hook` says that a start hook has set it.
+        """
         try:
             self._serialize(survey, entry)
         except CheckpointError as error:

@@ -3,6 +3,10 @@
 What is not plain data becomes a *stand-in*: a dict with one of the keys below, which are stored. An object's stand-in
 has only its class and path, because its attributes are saved under that path. If the restarted script lacks the object,
 it is built from these, without calling its constructor.
+
+A *reading* of a clock, as after `self.start = time.time()`, means nothing to another process, so it is saved relative
+to the present. An *owner* is an object that is saved attribute by attribute, and the `survey` lists the owners by path.
+A *root*, such as the trainer, is an owner with no `holder`.
 """
 
 import sys
@@ -51,7 +55,12 @@ class Packer:
         return self._pack(self._attribute.value, self._attribute.path, depth=2 * is_history)
 
     def _pack(self, value: Any, path: str, depth: int) -> Any:
-        """`depth` is 0 outside any sequence, 1 for an item of one, and more inside such an item."""
+        """Return a value with stand-ins. `depth` decides what becomes of a clock's reading.
+
+        0      outside any sequence, as in `self.start`               starts over in the new process
+        1      an item of a sequence, as in `self.times[3]`           keeps its distance from the present
+        more   inside such an item, as in `self.history[3]["time"]`   stays as it is
+        """
         kind = type(value)
         if kind in _NOT_NUMBERS or isinstance(value, torch.Tensor):
             return value

@@ -1,9 +1,18 @@
-"""Finds the attributes in which a training may keep state, and fingerprints them.
+"""Finds the attributes in which a training under Trainer or Lightning may keep state, and fingerprints them.
 
-The owners are the trainer, the callbacks, the collator, the data module, the model's modules, and the objects that
-these hold, if they are the script's or consist of plain data. The script is any code other than the frameworks', so it
-includes TRL. An attribute that only a framework uses is left out, unless it holds tensors. Data sets and loaders are
-left to `reading`. Any other object cannot be saved, but its public values are watched, so that a change is reported.
+A *fingerprint* is a small value that changes when the attribute does. Each object is one of these:
+
+    an owner   is saved attribute by attribute: the trainer, the callbacks, the collator, the data module, the model's
+               modules, and the objects that these hold, if they are the script's or consist of plain data
+    known      is saved by another part of zrun: the weights, the optimizers, the data sets and the loaders
+    stateful   is saved through its state_dict()
+    watched    cannot be saved, but its public values are fingerprinted, so that a change is reported
+
+Here the *script* is any code other than the frameworks', so it includes TRL. An attribute that only a framework's
+methods mention is left out, unless it holds tensors. An object is *late* if training has created it, so that a
+restarted script would lack it.
+
+`Attributes` has the rules and lasts for one training. Its `find` makes an `AttributeSurvey`, which applies them once.
 """
 
 import io
@@ -185,8 +194,10 @@ class Attributes:
 
         roots = [self.names(owner) for owner in owners().values()]
         self._named = set[str]().union(*(root.script for root in roots))
+        """The names that the script's methods of the top-level owners mention."""
         self._packages = set[str]().union(*(root.packages for root in roots))
         self.loaded = set[str]().union(*(root.loaded for root in roots))
+        """The names that the script's load hooks may set from the framework's checkpoint."""
         self.device = next(
             (component.device for component in self._known.values() if isinstance(component, nn.Parameter)), "cpu"
         )
@@ -279,6 +290,9 @@ class AttributeSurvey(Walker):
     """One walk over the owners. `attributes` has what it found, by `owner.attribute`, each after its owner.
 
     An object with a state_dict() is saved through that, unless it is late: then it has to be built from its attributes.
+
+    The Walker asks `items` and `members` what to enter, and `sample`, `of_tensor` and `of_object` for fingerprints. An
+    entry without a `holder` is a top-level owner.
     """
 
     def __init__(self, source: Attributes, is_late: Callable[[str, Any], bool]) -> None:

@@ -2,6 +2,11 @@
 
 A restored start time would count the time in the queue, and a monotonic clock differs between hosts. A number is
 taken for a reading only if it fits a clock and the code agrees, because a count of tokens may be as large as a date.
+
+For example, `self.deadline = time.time() + 600` fits the clock "time", because it lies between the start of the process
+and a month from now. The code agrees, because the attribute is computed from a call of `time`.
+
+The same look at the code also recognizes the paths of temporary files, which a restart may not find.
 """
 
 import ast

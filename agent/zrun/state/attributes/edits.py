@@ -2,6 +2,16 @@
 
 Each saved attribute carries an *outline* of the value that the script's set-up gave it. If the restarted script gives
 it another, the user has edited it, and the three are merged like three versions of a file.
+
+The three are the `old` outline, the `new` outline and the `saved` value. For a plain attribute:
+
+    old      new      saved   result
+    0.1      0.1      0.05    0.05, because nothing was edited
+    0.1      0.2      0.1     0.2, because training had not changed the value
+    0.1      0.2      0.05    0.05, and the edit is reported as overridden
+    a list   a dict   any     CheckpointError
+
+A dict is merged key by key.
 """
 
 from collections import deque

@@ -61,7 +61,9 @@ class _Effects:
     """What some statements change."""
 
     on_state: bool = False
+    """They change something that zrun saves, such as a weight."""
     on_process: bool = False
+    """They change something that a restart loses, such as a hook, a global or a dataset."""
     unknown: bool = False
     visited: set[FunctionType] = field(default_factory=set)
 
@@ -71,6 +73,17 @@ class DoneMarkers:
 
     It finds the `if` statements that test the marker, and collects the effects of the work that they guard.
     `is_saved(owner, name)` says whether the state that is being restored has that attribute.
+
+    The first row that applies gives the verdict:
+
+        the attribute is the position up to which a progress bar was drawn              PROCESS
+        the work affects only the process, and nothing but its tests reads the marker   PROCESS
+        the work affects the process in some way                                        UNSURE
+        the work has unknown effects, and depends on the marker alone                   UNSURE
+        otherwise                                                                       STATE
+
+    The `owner` is the object that has the attribute, and the `finder` knows which objects zrun saves. Expressions are
+    handled as lists of `names`: `self.bar.update` is `["self", "bar", "update"]`.
     """
 
     def __init__(self, finder: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:
@@ -197,7 +210,15 @@ def _resolve(names: list[str], owner: Any) -> Any:
 
 
 def _guards(tree: ast.AST, attribute: str) -> Iterator[tuple[ast.AST, list[Any], bool]]:
-    """Yield each test of the marker, the work that depends on it, and whether that work always sets the marker."""
+    """Yield each test of the marker, the work that depends on it, and whether that work always sets the marker.
+
+    It recognizes three forms:
+
+        if not self.done:      if self.done:       if not self.done:
+            work()                 return              work()
+            self.done = True   work()              self.done = True
+                               self.done = True
+    """
     for parent in ast.walk(tree):
         for block in (getattr(parent, name, None) for name in ("body", "orelse")):
             statements = block if isinstance(block, list) else []

@@ -2,6 +2,20 @@
 
 A saved value is not restored if it is exempt, describes the dead process (`clocks`, `markers`), or no longer fits the
 script (`edits`). Whatever may make the training differ is reported.
+
+An *owner* is an object whose attributes are saved, such as a callback, and the `finder` lists the live ones. *Start
+hooks* are the framework's callbacks for the start of training and of an epoch. A *marker* is a flag such as
+`self.hooks_registered`, and its Verdict says whether the work that it stands for was lost with the process.
+
+The record of an attribute has one of the first five keys, and may have the others:
+
+    "state"       the result of a state_dict(); under the attribute name SELF, that of the owner itself
+    "module"      the parameters and buffers of a module
+    "generator"   the state of a random generator
+    "tensors"     any other value, even a plain number
+    "omitted"     why the value could not be saved; empty if a start hook had made it and it had not changed since
+    "set_up"      whether the omitted object existed before the first step, so that a restart has it too
+    "outline"     a description of the value that the set-up had given it, which shows an edit of the script
 """
 
 import inspect
@@ -61,7 +75,7 @@ class Restoration:
         self.left: dict[str, str] = {}
         self.problems: dict[str, str] = {}
         self.built: set[str] = set()
-        """The paths of the objects that the script has not created."""
+        """The paths of the objects that the restore has built, because the restarted script lacked them."""
         self.is_over = False
 
         self._finder = finder

@@ -1,4 +1,9 @@
-"""Compares the Session's objects with how they started, and names what changed but would not be restored."""
+"""Compares the Session's objects with how they started, and names what changed but would not be restored.
+
+A `Scan` has an entry for each attribute that no checkpoint is known to restore, by a path such as `model.head.scale`.
+The entry's *fingerprint* changes with the value. A *component* is one object that the Session was given, and a
+*capture* is the listing of their state for a save. A *scratch* attribute is always overwritten before it is read.
+"""
 
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
@@ -30,6 +35,7 @@ class Changes:
         self._buffers = _buffers(scan)
         self._lazy = {path for path, form in self._structure.items() if form is None}
         self._reported: set[tuple[str, type, str]] = set()
+        """The component, the owner's class and the name of each attribute that has been reported."""
         self._reshaped = False
         self._overflowed = False
 
@@ -58,8 +64,11 @@ class Changes:
         groups: dict[tuple[str, type, str], list[str]] = {}
         for path, entry in self._changed(scan):
             component, _, saved_as = entry.scope
+            # An object that loads its state by reflection restores this attribute if its state has the key `saved_as`.
+            # Only a capture shows the keys.
             if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
                 continue
+            # A change inside something that is reported already is not named again.
             outer_paths = (path[:end] for end, character in enumerate(path) if character in ".[")
             if explained.isdisjoint(outer_paths):
                 explained.add(path)

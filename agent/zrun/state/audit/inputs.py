@@ -1,7 +1,7 @@
 """Samples the tensors passed to the first training forward of each step, without waiting for the device.
 
-A script may alter a batch after it has left the loader. The audit therefore also compares what reaches the model with
-what reached it in the previous attempt.
+A script may alter a batch after it has left the loader. So the *audit*, which checks that a Session resumes exactly,
+also compares what reaches the model with what reached it in the previous attempt.
 """
 
 import sys

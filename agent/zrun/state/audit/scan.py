@@ -1,6 +1,10 @@
 """Fingerprints every attribute of the Session's objects that a checkpoint would not restore.
 
 The work per attribute is bounded, whatever its size, and device memory is never read.
+
+A *fingerprint* is a small value that changes when the attribute does. changes.py compares two scans, and warns of the
+differences. A *component* is one object that the Session was given. An attribute counts as restored if its owner's load
+methods mention its name, which `usage_of` reads from their bytecode.
 """
 
 from argparse import Namespace
@@ -42,7 +46,7 @@ class Heritage(NamedTuple):
 
     component: str
     data: bool = False
-    """Part of the Loader, which seeds its generators."""
+    """Whether the object is a part of the loader. Its random generators are then seeded, and need no saving."""
     saved_as: str | None = None
     """Restored if the saved state of `component` has a key of this name."""
 
@@ -66,8 +70,12 @@ class _Root(NamedTuple):
 class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
-    The roots are the modules, optimizers, extras and parts of the loader. The context of what is found is its Heritage.
-    `captured`: the state has just been listed, so its index of the modules is current.
+    The constructor does all the work. It collects the roots, which are the modules, optimizers, further stateful
+    objects and parts of the loader, and walks from them. The Walker yields a `Found` for each value, whose `holder` is
+    None for a root, and whose `context` is its Heritage. It asks `items` and `members` what to enter, and `of_object`
+    and `of_tensor` for fingerprints.
+
+    `captured` says that a save has just listed the state, so that its index of the modules can be reused.
     """
 
     budget = 256
@@ -114,6 +122,10 @@ class Scan(Walker):
                 self._add_attribute(node, node.holder)
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
+        """Add a model's modules as roots, and entries for its hooks, untracked buffers and tensor subclasses.
+
+        An *adapter* describes a wrapper or engine of a library. The attributes that such a library manages are skipped.
+        """
         restored: dict[str, frozenset[str]] = {}
         scope = Heritage(component)
         transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
@@ -145,6 +157,7 @@ class Scan(Walker):
         self.cost += _TENSOR_COST * len(model.modules)
 
     def _add_attribute(self, node: Found, holder: Found) -> None:
+        # A load method that uses `setattr` or `__dict__` may restore attributes that it does not mention.
         if not REFLECTION.isdisjoint(self._restored_by(holder)):
             node.context = node.context._replace(saved_as=node.key)
         self._scope = node.context

@@ -1,6 +1,9 @@
 """Finds attributes that a class always overwrites before it reads them, from the source of its methods.
 
 Such a scratch value carries nothing from one step to the next. Whatever is unclear counts as a read of the old value.
+
+After `self.noise.normal_()`, reading `self.noise` is *fresh*. In `self.total = self.total + loss`, the read is *stale*.
+An attribute is scratch if it has fresh reads and no stale ones, and zrun then does not warn that it is unsaved.
 """
 
 import ast

@@ -3,6 +3,17 @@
 The audit warns early that a resume would not be exact. It looks for state that changes but is not saved (`changes`),
 for optimizers that the Session does not know (`unregistered`), and for ranks that disagree about the data. After a
 resume, it also compares the repeated steps with the previous attempt.
+
+A *capture* is the listing of the state for a snapshot or checkpoint, and a *scan* is one look at all attributes.
+
+    check                                     when
+    scan for unsaved changes                  at each capture, and otherwise the more rarely the more it costs
+    trial capture, to see that saves work     after 1, 8 and 64 steps of this attempt
+    unregistered optimizers                   after every step
+    record batch, input, loss and rates       in the first 32 steps, just after a scan, and once a second
+    compare the ranks' data                   after 1, 2, 4, ... steps, and every 256
+
+For each step, the loop calls `step_begun`, `reported` if the script reports metrics, and `step_done`.
 """
 
 import time
@@ -99,6 +110,7 @@ class Audit:
         self._recorder = StepRecorder(here, StorageThread())
         self._recorder.listener = self._compare
         earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step) or {}
+        # After a change of the global batch, the steps cannot be compared.
         if verifier_of(here).has_other_steps:
             earlier = {}
         for record in earlier.values():
@@ -207,6 +219,7 @@ class Audit:
                 finding.report(self._here)
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
+        """Scan for unsaved changes. `values` are those of a capture, or None for a scan between captures."""
         self._steps_since_scan = 0
         self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
         if self._changes is not None:

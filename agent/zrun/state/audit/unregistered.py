@@ -24,8 +24,11 @@ class Unregistered:
     def __init__(self, train_state: TrainState, guard: Guard) -> None:
         self._train_state = train_state
         self._stepped: dict[int, weakref.ref[Any]] = {}
+        """By id, the objects that have stepped since the last `check`, and are yet to be judged."""
         self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The objects that are known to be saved, or have been reported."""
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The unsaved objects that have run in one step only. A second step gets them reported."""
         observe = guard.wrap(self._observe)
         optimizers = acquire("optimizer-audit")
         schedulers = acquire("scheduler-audit")

@@ -3,6 +3,9 @@
 Unlike a sampler, a dataset also holds its data, caches and open files. A number may describe those, as the index of the
 open shard does, and would be wrong without them. So the changes are restored either all or not at all, and what is left
 out is listed in the resume point.
+
+A *signature* is a cheap value that changes when the attribute does. A save stores `pack(changes())`, which is one
+string, and a resume passes that string to `restore`.
 """
 
 import weakref
@@ -63,6 +66,7 @@ class DatasetAttributes:
         """The data attributes that the last call of `changes` has left out."""
         self._datasets = nested_datasets(dataset)
         self._changed: list[_Key] | None = []
+        """The attributes that `changes` last found changed, or None if one of them could not be saved."""
 
         baseline = _first_seen.get(id(dataset))
         if baseline is None:
@@ -146,7 +150,10 @@ def pack(changes: Mapping[_Key, Any] | None) -> str | None:
 
 
 def _is_restorable(value: Any) -> bool:
-    """A flag that has turned true may say that something outside the dataset is set up."""
+    """Return whether a changed value may be restored.
+
+    True may not: a flag such as `is_open` may stand for something that the restarted process has not done.
+    """
     if value is True:
         return False
     return _exact_signature(value) is not None

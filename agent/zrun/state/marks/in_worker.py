@@ -1,4 +1,11 @@
-"""The cursor's part inside a loader worker. worker_reports.py calls it, and carries its results to the rank."""
+"""Saves and loads the position of a streamed dataset inside a DataLoader's worker, which has its own copy of it.
+
+A *mark* is the state of a stream after some batch, and has one *part* from each worker. `WorkerData.take_state` returns
+this worker's part, and `SeekingInit` loads it in a resume. For a map-style dataset, this module only notices counters
+that change.
+
+worker_reports.py calls it, and carries its results to the rank.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

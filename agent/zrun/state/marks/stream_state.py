@@ -1,4 +1,12 @@
-"""Calls the state_dict() and load_state_dict() of a stream or loader, in the rank or in a loader worker."""
+"""Calls the state_dict() and load_state_dict() of a stream or loader, in the rank or in a loader worker.
+
+A *stream* is an iterable dataset, and a *pass* is one iteration over it. A *mark* is its state after some batch, from
+which a resume can continue. Each process that reads the stream adds one *part* to the mark:
+
+    "state"        the result of state_dict(), packed into a string
+    "generators"   the states of the process's random generators, packed likewise
+    "changed"      `[path, name]` of each attribute that reading has changed
+"""
 
 import time
 from collections.abc import Mapping
@@ -61,11 +69,11 @@ def restore_generators(part: Mapping[str, Any], generators: Mapping[str, Any]) -
 
 
 class StreamState:
-    """The state of one object in one process.
+    """Takes and loads the state of one stream or loader, the `owner`, in one process.
 
-    Many streams, Hugging Face's among them, keep a loaded state as the start of *every* later pass. So this class
-    notes which attributes the reading changes. A number or None that only the load has replaced gets its value back
-    when the pass ends.
+    Many streams, Hugging Face's among them, keep a loaded state as the start of *every* later pass. After a resume at
+    sample 500, each later epoch would then begin at 500. So `end_pass` undoes the load: an attribute that the load has
+    set, and that reading never changes, gets its earlier scalar value back, or is removed if it had none.
 
         saving      take, take, ..., end_pass
         resuming    load, [create the iterator], loaded, take, ..., end_pass

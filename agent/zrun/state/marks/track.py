@@ -2,6 +2,9 @@
 
 A stream's state_dict() may be too slow to call at every batch. So it is taken now and then, as a *mark*. A resume loads
 a mark from before the saved position, reads the batches in between, and checks them by their digests.
+
+For example, one worker has marks at 32 and 64. A resume at 70 starts from 64. A resume at 66 starts from 32, because
+the two batches after 64 would be too few for the check.
 """
 
 import time
@@ -25,9 +28,9 @@ class Mark:
 
     position: int
     parts: list[dict[str, Any]]
-    """The states that StreamState has taken. With workers, those that had batches left, in the order of their turns."""
+    """The stream's state in each process that reads it. Workers that had batches left come in the order of turns."""
     digest: int | None = None
-    """That of the next batch."""
+    """The digest of the batch that follows the mark."""
     read_s: float = 0.0
     """See `Track.read_s`."""
 
@@ -52,6 +55,7 @@ class Track:
         self.first_digests: list[int | None] = []
         self.state_changes = False
         """Two marks have had different states. Some streams' state_dict() does not hold their position."""
+
         self._checked = _CHECKED_BATCHES * workers
         self._look_back = look_back
         self._marks: deque[Mark] = deque()
@@ -59,6 +63,7 @@ class Track:
         self._cost_s = 0.0
         self._due_at = 0.0
         self._taken_at = 0
+        """The position of the latest mark, even if it was dropped because its state was not new."""
 
     def count(self, digest: int | None) -> None:
         if len(self.first_digests) == self.position < _FIRST_DIGESTS:
@@ -96,6 +101,7 @@ class Track:
         self._marks.clear()
 
     def _is_constant(self) -> bool:
+        """Return whether the stream has given the same state at every position, so that its marks are useless."""
         return bool(self._marks) and self._taken_at > self._marks[-1].position and not self.state_changes
 
     def mark_before(self, target: int) -> Mark | None:

@@ -11,6 +11,14 @@ Either way, the repeats and the padding together are less than one global batch.
 
 Steps keep their numbers, because saves are named and ordered by them. But the script plans its steps as if it had
 always had the new size. The `shift` is the real step minus the step in that plan.
+
+For example, 10 steps of 32 samples have trained 320, and the new global batch is 48:
+
+    padding      continues as after     offset   repeats   shift
+    16 or more   7 steps, 336 samples   16       none      3
+    less         6 steps, 288 samples   0        32        4
+
+The last section has the arithmetic for learning rate schedules, which schedules.py uses.
 """
 
 import math
@@ -38,6 +46,7 @@ class Batching:
     order: str = ""
     """Equal for two loaders that deal out the same order. Empty if that is unknown."""
     counts_samples: bool = True
+    """False if the loader's batch size is unknown, so that `batch` counts batches."""
 
     @property
     def global_batch(self) -> int:
@@ -60,6 +69,7 @@ class SamplePosition:
     step: int = 0
     epoch: int = 0
     batches: int = 0
+    """How many batches of this epoch each rank has trained on."""
     offset: int = 0
     shift: int = 0
 
@@ -162,8 +172,15 @@ def count_uncertain(saved: SamplePosition, position: SamplePosition) -> int:
     return min(trained, new.length * new.batch - position.samples)
 
 
+# Learning rate schedules
+
+
 class Lead(NamedTuple):
-    """A schedule is read this many `steps` ahead at `start`. That fades until its `end`, if it has one."""
+    """How far ahead of its count a schedule is read, so that the learning rate does not jump at a resize.
+
+    The lead is `steps` at the count `start`, and shrinks evenly to 0 at `end`. Without an `end`, it stays. With
+    `Lead(10, 100, 200)`, count 100 reads point 110, count 150 reads 155, and count 200 reads 200.
+    """
 
     steps: float
     start: int

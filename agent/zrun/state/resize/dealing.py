@@ -2,6 +2,12 @@
 
 The order is the same on any number of ranks if torch's DistributedSampler or Accelerate does the dealing. Of any other
 loader, zrun knows only that each rank keeps its own order while the ranks stay the same.
+
+This serves a resume with another global batch. If the old and the new loader's `order` have the same name, the epoch
+can continue at the same sample. `rotate` then shifts the order so that this sample begins a step. It can shift by at
+most the `padding`, the number of samples that the loader repeats to give all ranks equal shares.
+
+Accelerate's *dealer* is the object that splits the data among the ranks. The *base* is the DataLoader in any wrappers.
 """
 
 import copy
@@ -39,6 +45,7 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
         replicas = sampler.num_replicas
     batch = batch_sampler.batch_size * replicas
 
+    # The dealer is the dataset itself if Accelerate has wrapped a stream in an IterableDatasetShard.
     if dealer is base.dataset:
         batch = dealer.batch_size * replicas  # with split_batches, the loader's own size is already divided
         order = _name_stream(base, batch)

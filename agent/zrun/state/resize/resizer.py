@@ -1,4 +1,14 @@
-"""Carries a training's place in its data and in its schedule over to another global batch, and reports that."""
+"""Carries a training's place in its data and in its schedule over to another global batch, and reports that.
+
+A *resize* is a resume with other ranks, another batch size or another accumulation. It leaves three corrections:
+
+    shift    the real step minus the *planned step*, which is where a training that always had the new size would be.
+             After 100 steps, a doubled batch gives the planned step 50, and so a shift of 50
+    offset   by how many samples this epoch's order is rotated, so that the first untrained sample begins a step
+    lead     how far ahead of its count a schedule is read, so that the learning rate does not jump
+
+The Training's `protection` is its report of what a restart could rely on.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -39,6 +49,7 @@ class Resizer:
         self._schedules: list[Schedule] = []
         self._leads: list[Any] = []
         self._fields: dict[str, Any] = {}
+        """The "batching", "limit" and "shift" for `record`. It is empty before `plan`."""
         self._rotation: Patches | None = None
         self._varies = False
         """The script changes its batch size or accumulation while it trains, so only other ranks are a resize."""
@@ -97,6 +108,7 @@ class Resizer:
         self._leads = [schedule.lead and list(schedule.lead) for schedule in self._schedules]
 
     def _move_schedule(self, schedule: Schedule, saved: SamplePosition, planned_steps: int | None) -> None:
+        """Move a schedule that counts steps to the new planned step. A schedule that counts epochs stays."""
         counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
         if counts_epochs or not saved.planned_step:
             return

@@ -3,6 +3,11 @@
 The restored scheduler counts steps of the old size. So it goes to the point at which the schedule that the script has
 built now gives the saved rate. That point is at the same share of the training, unless a part such as a warm-up has a
 fixed length. A schedule that does not depend on the size stays where it is.
+
+For example, a decay over 1000 steps was saved at count 400. With a doubled batch, the script builds it for 500 steps
+(the `end`), and the `target` count is 200. If the new schedule has the saved rate only at the *point* 210, a LambdaLR
+takes the count 200 and is read 10 steps ahead. That *lead* shrinks to 0 by the end. Any other scheduler is stepped to
+210.
 """
 
 import math
@@ -106,6 +111,11 @@ class SteppedSchedule(Schedule):
         return is_moved
 
     def _step_to_rate(self, target: int, end: int | None, saved_state: Any, saved_groups: list[dict[str, Any]]) -> bool:
+        """Step the scheduler to the count that gives the saved rate, and return whether there is one.
+
+        It runs from count 0 up to three times: to list the rates near `target`, to see whether the old count still
+        gives the saved state, in which case the schedule does not depend on the size, and to reach the new count.
+        """
         old_count = self.count
         saved_rate = self._rate()
         counts = _counts_to_search(old_count, target, end)

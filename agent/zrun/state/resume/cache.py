@@ -3,6 +3,12 @@
 Nobody has asked for them, so they must not fill the user's disk, or make the framework's own saves fail. zrun therefore
 keeps only one, writes it only while there is room, and deletes it once it is of no use. ManagedTraining asks the Cache
 before each timed checkpoint.
+
+Ranks and attempts tell each other of a full disk and of requested saves through the *ledger*, a record of events that
+the tracker of the script's files keeps. *Frozen* tensors, which training does not change, may be stored once beside the
+checkpoints. The checkpoints are `unshared` if the nodes do not see the same directory.
+
+The functions before the class adapt the job's settings to this use.
 """
 
 from collections.abc import Callable, Sequence
@@ -80,6 +86,9 @@ class Cache:
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
     that is pinned, that `zrun save` has requested, or to which someone has added files, is never deleted here. No
     method is collective.
+
+    The order of calls is `connect`, `training_begins`, then `admits` before and `save_ended` after each timed save, and
+    at last `training_ended`.
     """
 
     def __init__(self, context: RankContext, saver: StateSaver) -> None:
@@ -95,6 +104,7 @@ class Cache:
         self._copies = 0
         """How many checkpoints the disk must have room for."""
         self._needed = 0
+        """The bytes that one checkpoint needs."""
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
         self._full = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
         """The ledger's entry for the full disk, until there is room again."""
@@ -122,8 +132,8 @@ class Cache:
         if self._full is None or not space.measure_after(self._needed, self._directory).fits(self._copies):
             return
 
-        # The free space shows no quota, and a probe cannot vouch for more than its own size. So after a quota,
-        # only a new launch tries large checkpoints again.
+        # If the write failed although space was free, a quota was the cause. Only a test write shows whether that has
+        # eased, and only for its own size. So after a quota, only a new launch tries large checkpoints again.
         size = self._needed * self._copies
         was_quota = self._full.get("free", 0) > size
         is_later = self._full["attempt"] < self._context.attempt
@@ -181,7 +191,7 @@ class Cache:
         return self._has_room and not self.was_full
 
     def requested(self, step: int) -> None:
-        """Record that the user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
+        """Record that the user has asked for the checkpoint of `step`. The supervisor's own requests do not count."""
         if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
             self._record(_REQUESTED, step=step)
 
@@ -233,7 +243,10 @@ class Cache:
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
     def _last_save(self) -> Successor:
-        """The framework's checkpoint of the last step. Only one that a resume has passed over can be ahead of it."""
+        """Return the framework's checkpoint of the last step, as the successor that justifies deleting the cache.
+
+        A cached checkpoint can have a later step only if a resume has passed over it, so it is superseded too.
+        """
         newest = find_successor(scan(self._directory, tensors=False)) or Successor(0)
         return Successor(max(newest.step, training_of(self._context).step))
 
@@ -241,6 +254,7 @@ class Cache:
         self._context.warn(f"old checkpoints in {self._directory} could not be removed: {summarize(error)}")
 
     def _give_way(self) -> None:
+        """Delete the cache, because a write of the script has run out of space."""
         self._record_full_disk()
         self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
         size = self._delete(Occasion.DISK_FULL)
@@ -253,7 +267,10 @@ class Cache:
             )
 
     def _delete(self, ground: Successor | Occasion, choose: _Choice = list) -> int:
-        """Delete those of the chosen checkpoints that belong to the cache, and return their size."""
+        """Delete those of the chosen checkpoints that belong to the cache, and return their size.
+
+        `ground` justifies the deletion: either a newer state that stays, or an occasion such as a full disk.
+        """
         size = 0
         if not self._enabled:
             return size
@@ -295,7 +312,11 @@ def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
 
 
 def _find_full_disk(entries: Sequence[Entry]) -> Entry | None:
-    """Return the newest report of a full disk that no probe has answered. The nodes' entries have no common order."""
+    """Return the newest report of a full disk, or None if the disk has had room since.
+
+    The nodes' entries have no common order. So each `_FREED` entry says how many `reports` it answers, and the disk
+    counts as full if there are more.
+    """
     reports = [entry for entry in entries if entry["event"] == _FULL]
     answered = max((entry["reports"] for entry in entries if entry["event"] == _FREED), default=0)
     if len(reports) <= answered:

@@ -10,6 +10,10 @@ An error switches this saving off for the rest of the training. The rank then di
 do the same and none waits for it. The next training connects them again. Only a restore cannot fail that way: the
 framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt. The state is given up only
 if it is damaged or does not fit; for other errors, see restart/resume/failed_restores.py.
+
+Two counts of steps occur. The *framework's step* counts within one training, and the *job's step* continues across
+trainings: after a first training of 100 steps, step 5 of the second is the job's step 105. An *extra* is any further
+object with a state_dict(). To *step aside* is to leave a training to the framework's checkpoints.
 """
 
 import sys
@@ -111,7 +115,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self.id = ""
         self._match = TrainingMatch.BEGINS
         self._saved: Saved | None = None
-        """What `start` restores."""
+        """The accepted state, which `start` restores. None if the training does not resume from zrun's state."""
         self._reason = NEWEST
         """Why that is preferred to the framework's checkpoint."""
         self._offered_step = 0
@@ -177,6 +181,14 @@ class ManagedTraining(Saver, DiskPolicy):
         return None
 
     def _offer(self) -> Candidate | None:
+        """Compare this training with the `owner` of the newest state, and act on the match.
+
+        CONTINUES   an earlier attempt began it: offer the state, if it is this training's
+        REPEATS     it comes before the saved training, and is run again: save nothing
+        PRECEDES    it is new, but the saved training may yet be resumed: step aside
+        ABANDONS    it replaces the saved training: report that
+        BEGINS      it is new, or the script asks for another starting point: start afresh
+        """
         sequence = self._sequence
         is_leader = self._context.rank == 0
         ranks = sequence.open()
@@ -290,6 +302,11 @@ class ManagedTraining(Saver, DiskPolicy):
         return state, strategy
 
     def _adopt(self, build: Callable[[], TrainingParts], done: int) -> None:
+        """Begin to save the live state without a restore. The framework has completed `done` steps.
+
+        Usually this *claims* the checkpoints, which invalidates what earlier attempts have saved beyond that step. If
+        the framework has resumed from before zrun's state, the claim waits until a step has succeeded.
+        """
         try:
             state, strategy = self._attach(build)
         except CheckpointError as error:
@@ -343,7 +360,11 @@ class ManagedTraining(Saver, DiskPolicy):
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Surround code without which the resume is wrong. An error ends the attempt."""
+        """Surround code without which the resume is wrong. An error ends the attempt.
+
+        A state that is damaged or does not fit is rejected for good. Most other errors are recorded, so that later
+        attempts can tell whether they recur.
+        """
         try:
             yield
         except (ResumeRiskError, FrozenMissingError, UnreadableError):  # these say nothing against the state

@@ -1,11 +1,19 @@
-"""The framework-independent part of exact resume, which each framework's callback drives.
+"""Makes a resume from a framework's own checkpoints exact, for a script that uses ZrunCallback or Resumable.
 
-It derives random numbers from (seed, rank, step), restores DDP's bucket layout, saves for a request, and
-seals a checkpoint with checksums once every rank has written its part. With `rng: stream`, random
-state is left to the framework.
+ZrunCallback is for Trainer and Lightning, and Resumable for Accelerate. This is the part that they share:
 
-Random numbers are derived because a framework's checkpoint has no generators of loader workers. A seal is stored with
-its checkpoint, because the framework rotates and copies those.
+- It *seals* a checkpoint with checksums once every rank has written its part. The seal is stored with its checkpoint,
+  because the framework rotates and copies those.
+- It derives random numbers from (seed, rank, step), because a framework's checkpoint has no generators of loader
+  workers. With `rng: stream`, random state is left to the framework.
+- It restores what the checkpoint omits, and has the framework save when zrun requests that.
+
+A seal also holds these `facts`:
+
+    "seed"         the seed from which the random numbers derive
+    "arrivals"     the layout of DDP's buckets for each model, which affects the rounding of gradients
+    "ranks"        a value of the callback's for each rank
+    "rank_files"   the digest of each rank's file of module flags and non-persistent buffers, or None
 """
 
 import functools
@@ -54,6 +62,8 @@ class SealedCheckpoints(Saver):
     The framework can save only at certain points of its loop, which may precede the safe point. So the callback asks
     `is_requested` there, has the framework save, and seals the checkpoint with `saved`. At the safe point, this saver
     only tells the Training how that went.
+
+    Before the first step, the order is `choose`, `take_seed`, `begin` and `track_models`. `end` follows the last step.
     """
 
     def __init__(self) -> None:
@@ -160,6 +170,7 @@ class SealedCheckpoints(Saver):
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
         """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
+        # After a resume on more ranks, the added ones share the files of the earlier ones.
         rank = self.rank % len(digests) if digests else 0
         if chosen.path is None or not digests or digests[rank] is None:
             with self._guard:
@@ -326,6 +337,7 @@ class SealedCheckpoints(Saver):
 
 
 def _foreign(paths: Iterable[Path], job: str) -> list[str]:
+    """Return the checkpoints that this job has not sealed."""
     return [str(path) for path in paths if reads.insist(path, functools.partial(_is_foreign, path, job))]
 
 

@@ -1,4 +1,11 @@
-"""The job's one sequence of zrun's own states, which the framework trainings of a process use in turn."""
+"""The job's one sequence of zrun's own states, which the framework trainings of a process use in turn.
+
+A script may call `train()` or `fit()` several times, but a job has only one series of snapshots and checkpoints. So the
+saver lives here, and each training borrows it.
+
+The functions at the end *reject* the states of earlier attempts, as when one is damaged. They note that in the
+*ledger*, a record that later attempts read, which the tracker of the script's files keeps.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,7 +39,8 @@ class Use(Enum):
 class StateSequence:
     """States are numbered by the job's step, which continues across trainings, and belong to the newest training.
 
-    It is the Position of its StateSaver: the training that has taken it keeps `values` up to date.
+    The training that has taken the sequence keeps `step` and `values` up to date. The StateSaver reads them through
+    `progress`, `cursor_later` and `completed_epochs`. The `cache` limits the disk space of the checkpoints.
     """
 
     def __init__(self, context: RankContext) -> None:
@@ -94,6 +102,9 @@ class StateSequence:
 
     def completed_epochs(self) -> int:
         return int(self.values.get("position", {}).get("epoch", 0))
+
+
+# Rejecting states
 
 
 def reject_earlier_states(obstacle: str | None = None) -> None:

@@ -1,8 +1,12 @@
-"""Decides which of a job's checkpoints may omit frozen tensors. zrun.state.disk.frozen decides which tensors.
+"""Decides which of a job's saves may omit frozen tensors. zrun.state.disk.frozen decides which tensors.
 
-The checkpoints that zrun keeps as a cache under a framework omit them, unless the user has asked for the save. Those of
-a Session, and of a job that sets `checkpoint.dir` or `checkpoint.keep`, belong to the user, who may copy them. They are
-complete, except at a stop that may not leave the time. That save omits what the base model's files have.
+*Frozen* tensors are those that training does not change, such as the base model under LoRA. A resume can get them from
+the base model's files, or from a *store* beside the checkpoints, to which they are written once.
+
+- Under a framework, zrun's checkpoints are usually a *cache*, which only zrun reads. They omit frozen tensors, unless
+  the user has asked for the save.
+- The checkpoints of a Session, and of a job that sets `checkpoint.dir` or `checkpoint.keep`, belong to the user, who
+  may copy them. They are complete. Only if a stop leaves too little time do they omit what the base model's files have.
 
 A snapshot may become a checkpoint, so it omits frozen tensors only where the checkpoints are a cache.
 """
@@ -62,7 +66,7 @@ class FrozenSaves:
             frozen.begin(restored=restored, from_scratch=from_scratch)
 
     def step_done(self) -> None:
-        """Store the next batch, unless a stop's checkpoint is about to need the disk."""
+        """Write some more frozen tensors to the store, unless a stop's checkpoint is about to need the disk."""
         if (frozen := self._checkpoints.frozen) is not None and not self._stops.requested():
             frozen.step_done()
 
@@ -72,6 +76,7 @@ class FrozenSaves:
         if frozen is None:
             return COMPLETE
         consensus = self._checkpoints.consensus
+        # The seconds until half of a stop's time is gone, or None if no stop is requested.
         left_s = self._stops.halfway() - time.time() if self._stops.requested() else None
         if self._is_cache:
             omits = left_s is not None or (consensus.rank == 0 and not self._is_requested(step))

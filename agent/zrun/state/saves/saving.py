@@ -3,6 +3,10 @@
 All ranks request a save between two steps. It is written in the background, and the next save waits for it. A failed
 save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed. A framework's training
 with the automatic interval has no such limit, because it would lose its snapshots too.
+
+The Checkpointer does the reading and writing, and the *memory tier* takes the snapshots. A *fingerprint* has the facts
+that a checkpoint must match to be restored, such as the seed. *Frozen* tensors, which training does not change, may be
+left out of a save.
 """
 
 import threading
@@ -121,6 +125,7 @@ class CheckpointManager:
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
         self._in_memory = False
+        """Whether the state was restored from a snapshot."""
 
         self._failures = 0
         self._last_error: CheckpointError | None = None
@@ -128,6 +133,7 @@ class CheckpointManager:
         self._cadence_s = 0.0
         """Training time from the last request to the moment at which the next save was due."""
         self._slowest = _SLOW
+        """The ratio of a save's duration to the interval above which the next warning is given."""
         self._waited_s = 0.0
 
         self._job = env.get(env.JOB) or "local"
@@ -138,6 +144,7 @@ class CheckpointManager:
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
+        """This rank's pipeline stage and the number of stages, or None unless the ranks hold different stages."""
 
         self._checkpoints = Checkpointer(
             self._directory,
@@ -167,6 +174,7 @@ class CheckpointManager:
             self._checkpoints.roll_back(settings.rollback_step)
         self._consensus = self._checkpoints.consensus
         self.unshared = self._checkpoints.unshared
+        """Whether the nodes do not all see the same checkpoint directory."""
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)
@@ -199,7 +207,11 @@ class CheckpointManager:
         return self._stage is not None
 
     def _load(self) -> RestoreResult:
-        """Restore, with or without the stage in the names. Checkpoints of a whole model or of zrun 0.1.0 have none."""
+        """Restore the state. In a pipeline, each tensor's saved name includes its stage.
+
+        A checkpoint of a whole model, or of zrun 0.1.0, has no stage in its names. The stage is then set only after the
+        load, for later saves.
+        """
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
             self._train_state.set_stage(*self._stage)
@@ -272,6 +284,7 @@ class CheckpointManager:
         if not self._claimed:
             self._checkpoints.claim(step)
             self._claimed = True
+            # Only a Session's fingerprint has no id of a training.
             self._training.saves_for_framework = "training" in self._fingerprint
 
     def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
@@ -452,7 +465,10 @@ class CheckpointManager:
         return True
 
     def _settle(self, due: int | None = None) -> float:
-        """Wait for the save in progress and record its result. Return the seconds by which it delayed step `due`."""
+        """Wait for the save in progress, and record its result.
+
+        If the save of step `due` is waiting for it, return the seconds of that delay. Otherwise return 0.
+        """
         checkpoints = self._checkpoints
         begun = time.monotonic()
         while not checkpoints.wait(_WARN_EVERY_S):

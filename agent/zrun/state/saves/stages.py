@@ -1,4 +1,8 @@
-"""Finds the ranks that hold the same part of a model, such as a pipeline stage, so that each part is saved by name."""
+"""Finds the ranks that hold the same part of a model, such as a pipeline stage, so that each part is saved by name.
+
+The second section keeps a resumed pipeline exact. Each stage of torch's runs an extra forward pass in its first step to
+infer shapes, which may draw random numbers and update buffers. An uninterrupted run would not repeat it.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -33,6 +37,9 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
 
     Two ranks are in one stage if they are peers, which shard or replicate the same tensors, or if they have the same
     position and signature in their replicas.
+
+    For example, four ranks with the data-parallel ranks 0, 0, 1, 1 and no peers get the stages 0, 1, 0, 1, if the two
+    replicas are alike.
     """
     # A union-find structure. The root of each stage is its lowest rank.
     parent = list(range(len(ranks)))
@@ -52,6 +59,9 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
 
     numbers: dict[int, int] = {}
     return [numbers.setdefault(root(rank), len(numbers)) for rank in range(len(ranks))]
+
+
+# Shape inference after a resume
 
 
 def isolate_shape_inference() -> None:

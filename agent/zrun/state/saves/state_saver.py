@@ -76,7 +76,12 @@ class DiskPolicy:
 
 
 class StateSaver(Saver):
-    """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing."""
+    """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing.
+
+    At each safe point, the Training calls `snapshot` and then `save`. The *memory tier* takes the snapshots, in *slots*
+    of host memory, and `checkpoints` writes to disk, from a slot if it can. A stop is `handed_over` once zrun has
+    passed its signal on to the script's handler, and nothing is saved after that.
+    """
 
     saves_state = True
 
@@ -266,6 +271,7 @@ class StateSaver(Saver):
         return False
 
     def on_any_rank(self, own: bool) -> bool:
+        """Return whether `own` is true on any rank, by a vote in which such a rank is not ready. Collective."""
         return not self.checkpoints.agreed(ready=not own, late=False) or own
 
     # After the last step

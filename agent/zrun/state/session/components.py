@@ -14,6 +14,8 @@ from zrun.watch.rank.mesh import DataParallel, UnknownLayoutError, from_mesh, in
 
 @dataclass(frozen=True, slots=True)
 class Components:
+    """The arguments of Session. `feeder` supplies the batches, and its `source` is the script's loader, if any."""
+
     model: Any
     optimizer: Any
     scheduler: Any

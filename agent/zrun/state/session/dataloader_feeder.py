@@ -2,6 +2,21 @@
 
 The position is an epoch and a batch within it. To resume, the sampler and the generators are reset to their state at
 the start of that epoch, which reproduces its order, and the consumed batches are skipped.
+
+A *pass* reads one epoch. An IndexedPass skips batches by their indices, and a StreamPass has to seek or read up to
+them. A batch's *ordinal* is its number in the whole training, from 1. A *quarantined* batch is one that the job skips
+because it has caused faults. The Resizer moves the position if the global batch has changed since the save.
+
+The Session calls `attach`, `note_plan` and, after the restore, `seek`. For each epoch it then calls `begin_epoch`,
+`upcoming` and `read` per step, and `end_epoch`. A save takes `cursor` and `sampler_state`, which has these keys:
+
+    "rank"      this rank's cursor, its seeds, and the Resizer's record
+    "order"     the sampler's attributes and generators (an OrderState)
+    "origin"    only inside an epoch: the "order" and the global generators ("rng") at its start
+    "next"      only inside an epoch: the position and digest of the next batch, to check the resume
+    "streams"   the state with which a stream can seek
+
+With the setting `rng: stream`, the script's random numbers run on undisturbed. Otherwise zrun seeds each epoch.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -45,7 +60,7 @@ _KNOWN_LOADERS: Final = ("torch.", "torchdata.")
 
 
 class DataLoaderFeeder(Feeder):
-    """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It is its own DataSource.
+    """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It also saves the position.
 
     Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
     one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
@@ -90,6 +105,7 @@ class DataLoaderFeeder(Feeder):
         self._ordinal = 0
         self._quarantined: frozenset[str] = frozenset()
         self._inherited: list[str] = []
+        """The batches that were quarantined by another job, from whose checkpoint this job has started."""
         self._pass: IndexedPass | StreamPass | None = None
         self._origin: dict[str, Any] = {}
         """The generators and the OrderState at the start of the epoch."""
@@ -125,6 +141,7 @@ class DataLoaderFeeder(Feeder):
         # Only a dispatcher's ranks are sure to be in the same epoch, and only they depend on each other's seek.
         gather = self._ranks.gather if dispatch.is_dispatcher(self._loader) else None
         self._streams = Cursor([] if self._indexed else [self._loader], gather)
+        # A saved batch index is valid only while this layout stays the same.
         self._layout = [world_size, replica.size, self.length]
         if not self._indexed:
             self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
@@ -200,6 +217,13 @@ class DataLoaderFeeder(Feeder):
         self._resizer.begin([self._loader], self._planned_steps)
 
     def seek(self, progress: Progress | None) -> None:
+        """Move to the restored position, or to the beginning if `progress` is None.
+
+        the same data and layout     continue at the saved batch
+        another global batch         continue where the Resizer says
+        another layout otherwise     continue at about the same place, and report a risk (`_rescale`)
+        other data                   start the epoch over
+        """
         cursor = progress.cursor if progress is not None else DataCursor()
         self._inherited = (
             cursor.get("inherited", []) if cursor.get("job") == env.get(env.JOB) else cursor.get("skip", [])
@@ -278,6 +302,7 @@ class DataLoaderFeeder(Feeder):
         if hasattr(self.dataset, "set_epoch"):
             self.recent_epochs = [*self.recent_epochs[-1:], number]
         if self._context.settings.rng != "stream":
+            # A negative step number gives the epoch a seed that no step has.
             rng.seed_step(self._seeds.torch, 0, -2 - self.epoch)  # for accelerators
             self._seeds.derive(self.epoch, 0).apply()
 
@@ -406,6 +431,7 @@ class DataLoaderFeeder(Feeder):
             self._script_rng.apply()
 
     def _open(self) -> IndexedPass | StreamPass:
+        """Begin the pass of this epoch, from the saved origin if the epoch is resumed."""
         saved = self._saved
         self._saved = {}
         if vars(self._base).get("_initial_iter_for_state_dict"):
@@ -447,6 +473,7 @@ class DataLoaderFeeder(Feeder):
         rng.apply(self._origin["rng"])
 
     def _on_pass(self, position: int, content: Any) -> None:
+        """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
         if position < self.batch_index:
             self._context.progressed()
         if (

@@ -2,6 +2,9 @@
 
 The last step of an epoch is completed when the inner loop ends, but its safe point comes only after the rest of the
 outer loop's body. Validation and a scheduler step there are thus part of that step.
+
+EpochLoop runs the loops. The sections after it deal with a resume in the middle of an epoch, where the start of the
+outer body runs a second time, and the script gets only the remaining batches.
 """
 
 import linecache
@@ -24,13 +27,17 @@ from zrun.watch.rank.context import RankContext
 
 
 class EpochLoop:
-    """Drives a Loop. If the script has no `with` block, it also enters and exits that Loop."""
+    """Drives the Session's Loop, which begins and completes each step, and whose *feeder* supplies the batches.
+
+    If the script has no `with` block, this class also enters and exits the Loop.
+    """
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._batches: Iterator[Any] | None = None
         """What `batches` will return in the current epoch."""
         self._exits = False
+        """Whether `epochs` has entered the Loop, and so has to exit it."""
         self.count = ResumedCount(loop.context, resumed=False)
 
     def epochs(self, epochs: int | range) -> Iterator[int]:
@@ -126,10 +133,14 @@ class EpochLoop:
         self._loop.leave()
         exits = self._exits
         self._exits = False
+        # A generator is closed alike after a `break` and after an exception in the script's loop.
         if exits and isinstance(error, GeneratorExit):
             self._loop.exit_unsure()
         elif exits:
             self._loop.exit(error)
+
+
+# The start of a resumed epoch
 
 
 class RepeatedPrologue:
@@ -182,6 +193,9 @@ def _copied(value: Any) -> Any:
     return type(value)(map(_copied, value)) if type(value) in {list, tuple} else deepcopy(value)
 
 
+# The count of batches in a resumed epoch
+
+
 class SizedBatches:
     """Batches whose length is that of the whole epoch, even after a resume, because schedules are computed from it."""
 
@@ -209,6 +223,7 @@ class ResumedCount:
         self.index_reads: set[CallSite] = set()
 
     def check(self) -> None:
+        """Report a risk, unless the script uses the value of `run.batch_index`, or merely loops over the batches."""
         due = self._due
         self._due = False
         if due and all(map(only_tests_batch_index, self.index_reads)) and not only_iterates_batches(self.batches_call):

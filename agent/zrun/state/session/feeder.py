@@ -14,7 +14,7 @@ Invariants:
     points to the first batch that the script has not used.
     All ranks make the same calls in the same step. Only a DataLoader's stream under `steps()` may end its epochs at
     different steps on different ranks.
-    A quarantined batch is passed without taking a step, and is added to `skipped`.
+    A *quarantined* batch, which has caused faults, is passed without taking a step, and is added to `skipped`.
 
 Errors: an exception from the dataset reaches the script unchanged, and nothing is retried. The feeder is then closed,
 and the next attempt seeks to the saved cursor.

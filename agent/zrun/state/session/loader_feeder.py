@@ -1,4 +1,11 @@
-"""Connects a Session to its Loader: restores the data position, skips quarantined batches and records both."""
+"""Connects a Session to its Loader: restores the data position, skips quarantined batches and records both.
+
+The Loader is zrun's own. Its position is `done`, the number of global batches that it has passed in all epochs, and a
+*cursor* is the saved form of that position. A *quarantined* batch is skipped because it has caused faults. A *share* is
+this rank's part of a global batch.
+
+The Session calls `attach` and `seek` once, and then `upcoming` and `read` for each step.
+"""
 
 from collections.abc import Callable, Generator
 from contextlib import nullcontext
@@ -32,7 +39,9 @@ class LoaderFeeder(Feeder):
         self.source = self.loader = loader
         self.has_epochs = loader.kind != "stream"
         self._inherited: list[str] = []
+        """The batches that were quarantined by another job, from whose checkpoint this job has started."""
         self._ended = -1
+        """How many epochs of a stream had ended when `data.json` was last written, or -1 before the first write."""
         self._shares: Generator[Share, None, None] | None = None
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:  # noqa: ARG002
@@ -83,7 +92,11 @@ class LoaderFeeder(Feeder):
         return self.loader.upcoming()
 
     def begin_epoch(self, number: int) -> None:  # noqa: ARG002
-        """The script's own seed decides whether its random numbers between epochs are the same on all ranks."""
+        """Seed the code between epochs, unless `rng: stream` leaves the generators to the script.
+
+        The seed derives from the script's own, so it is equal on all ranks only if that is. The negative step number
+        keeps it apart from the seed of any step.
+        """
         if self._context.settings.rng != "stream":
             rng.seed_step(self._script_seed, 0, -2 - self.position[0])
 

@@ -1,4 +1,18 @@
-"""The life of a Session and of each of its steps. session.py explains how they fit together."""
+"""Runs a Session: restores its state, reads and seeds each step, and has it saved.
+
+    with Session(...) as run:        enter
+        for batch in run.steps():    start, once, which restores; then begin_step for each batch
+            ...                      afterwards complete_step, and Training.end_step, which saves or stops
+                                     leave, when the loop is over
+                                     exit, when the block is over
+
+The *feeder* supplies this rank's *share* of each global batch, and keeps the position in the data. The *audit* warns of
+state that would not be restored, and the loss monitor carries out `data.on_bad_loss`. Each step is seeded, unless the
+setting `rng: stream` has the generators saved instead.
+
+`context.heartbeat` is None if the script runs without zrun. `context.faults` and `context.trace` serve `zrun drill`,
+which injects faults and compares the run with an undisturbed one.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -190,6 +204,7 @@ class Loop:
         self.training.begin_step(step, upcoming, began_at=began_at)
         self.step = step
         self.weight = 1.0
+        # A Session without data yields the step's number.
         batch = step if upcoming is None else self._read(upcoming)
         if batch is END_OF_DATA:
             self.step -= 1
@@ -224,7 +239,10 @@ class Loop:
         return share.data
 
     def _record_data(self, share: Share, first_position: tuple[int, int] | None) -> None:
-        """`first_position` is where the feeder was before this read, if that was the first of the loop."""
+        """Record which samples the step has got, and whether it begins an epoch.
+
+        For the loop's first read, `first_position` is the feeder's epoch and batch index before it. Later it is None.
+        """
         epoch = share.batch_id.epoch
         if first_position is not None:
             self._data.begin_epoch(self.step, is_whole=first_position <= (epoch, 0))

@@ -2,6 +2,10 @@
 
 A stream has no indices, so the only ways to a batch are the stream's own state and reading all batches before it.
 DataLoaderFeeder uses a StreamPass for such a loader, and an IndexedPass (zrun.state.data.passes) for any other.
+
+The *plan* says at which batch the pass starts, and which batches it skips as *quarantined*, because they have caused
+faults. The *cursor* saves the stream's own state, and seeks with it. Positions count from 0: after 100 trained batches,
+the cursor seeks to 99, batch 99 is read again and dropped, and the script gets batch 100.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -33,6 +37,7 @@ class StreamPass:
 
         self._may_give_up = False
         self._first_batches = FirstBatches([loader])
+        """Tells from the epoch's first batches whether a resumed stream has the same order as before."""
         self._loader = loader
         self._plan = plan
         self._cursor = cursor
@@ -82,6 +87,7 @@ class StreamPass:
 
     def _iterate(self) -> None:
         self._batches = iter(self._loader)
+        # False, because a stream does not draw the order of its whole epoch in advance.
         self._plan.on_order(False)
 
     def read(self) -> Any:
