@@ -59,7 +59,7 @@ class ChangedFiles:
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
         self._training = training_of(tracker.rank)
-        self._id: str | None = None
+        self._training_id: str | None = None
         """The id of the training whose changes are being recorded."""
         self._state_step = 0
         self._recorded: set[Path] = set()
@@ -81,13 +81,13 @@ class ChangedFiles:
         for path, kind in event.changes():
             self._preserve(path)
             # `kind` is false for an ordinary file. Checkpoints are recorded even beyond the limit.
-            if self._id is not None and (kind or len(self._recorded) < _MAX_FILES):
+            if self._training_id is not None and (kind or len(self._recorded) < _MAX_FILES):
                 self._record(path)
 
     # Recording
 
     def begin(self, training: str) -> None:
-        self._id = training
+        self._training_id = training
         self.state_taken()
 
     def state_taken(self) -> None:
@@ -95,14 +95,16 @@ class ChangedFiles:
         self._recorded.clear()
 
     def end(self) -> None:
-        self._id = None
+        self._training_id = None
         self._ahead = {}
 
     def _record(self, path: Path) -> None:
         if path not in self._recorded and is_the_scripts(str(path)):
             self._recorded.add(path)
             steps = {"after": self._state_step, "at": self._training.step}
-            self._tracker.ledger.append(_CHANGED, training=self._id, path=str(path), existed=path.exists(), **steps)
+            self._tracker.ledger.append(
+                _CHANGED, training=self._training_id, path=str(path), existed=path.exists(), **steps
+            )
 
     # The set-up of a restart
 

@@ -116,9 +116,9 @@ class Reentry:
         self._plan = plan
         self._nest = nest
         self._state = state
-        self._files = PrologueFiles(host.tracker, host.refuse)
+        self._prologue_files = PrologueFiles(host.tracker, host.refuse)
 
-        self._frames: list[int] = []
+        self._frame_ids: list[int] = []
         """The id of the frame of each level that has been entered."""
         self._level = 0
 
@@ -147,12 +147,12 @@ class Reentry:
         """The step loop's header reads from a pass that the set-up has begun."""
 
         self._differences: dict[Part, str] = {}
-        self._risks = 0
+        self._risks_at_load = 0
         """How many resume risks the rank had reported when the state was loaded."""
 
     @property
     def has_begun(self) -> bool:
-        return bool(self._frames)
+        return bool(self._frame_ids)
 
     @property
     def _is_innermost(self) -> bool:
@@ -160,7 +160,7 @@ class Reentry:
 
     def _is_current(self, level: int, frame: FrameType) -> bool:
         """Whether the call comes from the loop that is skipping. Raises RefusalError if one has run past its pass."""
-        if self.is_over or self._frames[level : level + 1] != [id(frame)]:
+        if self.is_over or self._frame_ids[level : level + 1] != [id(frame)]:
             return False
         if level < self._level:
             place = self._nest.levels[self._level].place
@@ -171,13 +171,13 @@ class Reentry:
 
     def enter(self, level: int, frame: FrameType) -> None:
         """Prepare a loop, just before its header is evaluated."""
-        is_next = not self.is_over and level == self._level == len(self._frames)
+        is_next = not self.is_over and level == self._level == len(self._frame_ids)
         if not is_next or not self._nest.is_entered_at(level, self._nest.own.frames(frame)):
             return
         if level == 0 and not self._choose():
             return
 
-        self._frames.append(id(frame))
+        self._frame_ids.append(id(frame))
         self._skipped = 0
         if self._facts is None:
             self._load(frame, is_last_chance=level > 0 or self._is_innermost)
@@ -278,8 +278,8 @@ class Reentry:
         source_digests = digest_sources(self._state.history)
         self._edited = [file for file, digest in self._facts.sources.items() if source_digests.get(file) != digest]
         self.was_edited = bool(self._edited)
-        self._risks = self._host.rank.count_risks()
-        self._files.begin()
+        self._risks_at_load = self._host.rank.count_risks()
+        self._prologue_files.begin()
 
     # Finding the saved pass
 
@@ -455,7 +455,7 @@ class Reentry:
         self._components.undo_prologue(self._loaded)
         rng.apply(self._generators)
         self._compare(frame)
-        self._files.end()
+        self._prologue_files.end()
 
         history = self._state.history
         history.changed = set(self.changed)
@@ -497,7 +497,7 @@ class Reentry:
             raise RefusalError(f"{name} is not as it was")
         if self._host.passes.other_order is not None:
             self._differences[Part.SAMPLES] = self._host.passes.other_order
-        if self._host.rank.count_risks() > self._risks:
+        if self._host.rank.count_risks() > self._risks_at_load:
             self._differences[Part.GENERATORS] = "the workers of a DataLoader could not be restored"
 
     def _forget(self) -> None:

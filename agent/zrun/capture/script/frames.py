@@ -21,6 +21,7 @@ from zrun.watch.script_hooks import RUNNER
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 """On 3.10, a trace function cannot read a frame's variables without keeping them alive."""
 _CONSTANTS: Final = frozenset({type(None), bool, int, float, str})
+_METHOD_SUFFIX: Final = "[method]"
 _COPIES_VARIABLES: Final = sys.version_info < (3, 13)
 """`f_locals` is a copy that the frame keeps, and that `locals()` returns too."""
 
@@ -64,7 +65,7 @@ def scope_of_class(kind: type) -> Scope:
         is_watched = (is_assigned and not is_generated) or _may_have_state(method)
         # The prefix covers Python's own `__annotations__`, `__annotate_func__` and the like.
         if name not in variables and not name.startswith("__annotat") and is_watched:
-            variables[f"{name}[method]"] = method
+            variables[name + _METHOD_SUFFIX] = method
     return Scope(f"{kind.__module__}.{kind.__qualname__}", variables, functools.partial(_assign_to_class, kind))
 
 
@@ -75,12 +76,13 @@ def _may_have_state(method: Any) -> bool:
         return is_python_descriptor or hasattr(type(method), "cache_info")
     defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
     has_objects = any(type(default) not in _CONSTANTS for default in defaults)
-    return has_objects or bool(vars(method)) or not {"__class__"}.issuperset(method.__code__.co_freevars)
+    has_closure = any(name != "__class__" for name in method.__code__.co_freevars)  # super() adds `__class__`
+    return has_objects or bool(vars(method)) or has_closure
 
 
 def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
     for name, value in changes.items():
-        if not name.endswith("]"):
+        if not name.endswith(_METHOD_SUFFIX):
             setattr(kind, name, value)
 
 

@@ -402,7 +402,7 @@ class GraphRestorer:
         for position, saved_key in enumerate(node["keys"]):
             if (key := self._resolve(saved_key)) is MISSING:
                 return
-            item = self._named(node, "items", position, key, live.get(key, MISSING))
+            item = self._named_value(node, "items", position, key, live.get(key, MISSING))
             if item is not MISSING:
                 pairs.append((key, item))
             elif not graph.is_left(node["items"][position]):
@@ -429,7 +429,7 @@ class GraphRestorer:
         changes = {}
         for name in saved:
             current = view.members.get(name, MISSING)
-            member = self._named(node, "members", name, name, current)
+            member = self._named_value(node, "members", name, name, current)
             if member is not MISSING and not _are_same([current], [member]):
                 changes[name] = member
         if changes:
@@ -439,7 +439,7 @@ class GraphRestorer:
                 with suppress(AttributeError):
                     object.__delattr__(value, name)
 
-    def _named(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
+    def _named_value(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
         """Return the value for an attribute, or for the item of a dict.
 
         Its reference is `node[field][place]`. `name` is the attribute's name or the key, and `current` the live value.

@@ -286,7 +286,7 @@ class GraphSurvey(Walker):
             for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
                 if type(key) is int and key >= _ADDRESS:
                     raise refuse_value(entry.path, "has keys that look like addresses, which differ in a restart")
-                reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
+                reference = self._named_reference(node, key, item, None) if type(key) is str else self._reference(item)
                 node["items"].append(reference)
                 if graph.is_node(reference):
                     label = key if view.kind is Kind.DICT else position
@@ -302,7 +302,7 @@ class GraphSurvey(Walker):
 
         if view.members:
             node["members"] = {
-                name: self._named(node, name, member, entry.value) for name, member in view.members.items()
+                name: self._named_reference(node, name, member, entry.value) for name, member in view.members.items()
             }
             members = {name: member for name, member in view.members.items() if graph.is_node(node["members"][name])}
 
@@ -318,7 +318,7 @@ class GraphSurvey(Walker):
         _, members = self._inside.pop(id(entry.value))
         self._follow([(f"{entry.path}.{name}", member) for name, member in members.items()])
 
-    def _named(self, node: Node, name: str, value: Any, owner: Any) -> Any:
+    def _named_reference(self, node: Node, name: str, value: Any, owner: Any) -> Any:
         """Return the reference for the attribute `name` of `owner`. With no `owner`, `name` is a key of a dict.
 
         Transient values and the flags of signal handlers get LEFT, so that a restarted script keeps its own.

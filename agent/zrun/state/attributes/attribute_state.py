@@ -141,26 +141,26 @@ class AttributeState:
         self._created: set[str] = set()
         """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
 
-        self._training = False
+        self._has_begun_epoch = False
         """Whether the first epoch has begun."""
         self._has_stepped = False
         self._restoration: Restoration | None = None
         self._saved_hooks: dict[str, int] | None = None
         self._resumed_hooks: dict[str, int] | None = None
 
-        survey = self._begin(
+        survey = self._take_fingerprints(
             lambda path, tensors: _is_small(tensors) and not path.startswith(f"{data}."), by_hook=False
         )
         self._outlines = self._outline(survey)
 
     def training_began(self) -> None:
         """Call if the start hooks have seen restored weights. The plain values that they set are left to them."""
-        self._begin(lambda _, tensors: bool(tensors))
+        self._take_fingerprints(lambda _, tensors: bool(tensors))
 
     def epoch_began(self) -> None:
-        if not self._training:
-            self._training = True
-            self._begin(lambda *_: True)
+        if not self._has_begun_epoch:
+            self._has_begun_epoch = True
+            self._take_fingerprints(lambda *_: True)
 
     def step_ended(self) -> None:
         """After this call's first step, compare the hooks with those at the save, and record what was restored."""
@@ -173,7 +173,9 @@ class AttributeState:
             for difference in hook_counts.differences(self._saved_hooks, self._resumed_hooks, now):
                 current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
 
-    def _begin(self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True) -> AttributeSurvey:
+    def _take_fingerprints(
+        self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True
+    ) -> AttributeSurvey:
         """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
         built = self._restoration.built if self._restoration is not None else set()
         survey = self._finder.find(lambda path, _: path in built)
@@ -195,10 +197,10 @@ class AttributeState:
             if _is_exported(survey, entry) or is_generator(value):
                 self._changed.add(path)
             elif wanted or by_hook or entry.key in self._finder.loaded:
-                self._try(survey, entry, wanted=wanted, by_hook=by_hook)
+                self._check_savable(survey, entry, wanted=wanted, by_hook=by_hook)
         return survey
 
-    def _try(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
+    def _check_savable(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
         """Find out before the first step whether a value can be saved.
 
         If it can, and is `wanted`, every state saves it. `by_hook` says that a start hook has set it.
@@ -267,7 +269,7 @@ class AttributeState:
                     record["outline"] = self._outlines[path]
 
         self._report_unreachable(survey, state)
-        if self.unsavable_reason is not None and self._training:
+        if self.unsavable_reason is not None and self._has_begun_epoch:
             raise CheckpointError(self.unsavable_reason)
         hooks = hook_counts.count_hooks(self._finder)
         return state | ({_HOOKS: hooks} if hooks else {})
@@ -316,7 +318,7 @@ class AttributeState:
 
     def _report_unreachable(self, survey: AttributeSurvey, state: dict[str, Any]) -> None:
         """Report the objects that the walk has not reached, and those that a restart could not build."""
-        if not survey.is_complete and self._training:
+        if not survey.is_complete and self._has_begun_epoch:
             message = (
                 f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
             )
@@ -348,7 +350,7 @@ class AttributeState:
 
         if is_loaded:
             self.unsavable_reason = f"{label}.{reason}, and the framework's checkpoint restores it"
-        elif self._training and entry.key not in self._finder.names(owner).framework:
+        elif self._has_begun_epoch and entry.key not in self._finder.names(owner).framework:
             name = "state_dict()" if entry.key == SELF else entry.key
             message = f"{label}.{name} changed during training but is not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, f"{label}.{reason}. {HINT}").report(current_rank())
@@ -386,7 +388,7 @@ class AttributeState:
         survey = self._finder.find(self._is_late)
         unseen = {
             path: f"only a sample of its {len(container)} items is examined"
-            for path, container in _long(survey).items()
+            for path, container in _sampled_containers(survey).items()
         }
         unseen |= {path: f"zrun sees only a part of a {type(value).__name__}" for path, value in survey.opaque.items()}
 
@@ -408,7 +410,7 @@ def _is_exported(survey: AttributeSurvey, entry: Found) -> bool:
     return entry.key == SELF or (is_stateful(entry.value) and id(entry.value) not in survey.paths)
 
 
-def _long(survey: AttributeSurvey) -> dict[str, Any]:
+def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
     """Return, by path, the containers of which only a sample is fingerprinted."""
     values = survey.cut | {path: entry.value for path, entry in survey.attributes.items()}
     return {

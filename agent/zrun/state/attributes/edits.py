@@ -79,7 +79,7 @@ class Merge:
         if is_reshaped and not self._exported:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
 
-        if _is_typed(old) and _is_typed(new):
+        if _looks_handwritten(old) and _looks_handwritten(new):
             is_untouched = outline(saved) == old
             if is_untouched and not self._exported:
                 return live
@@ -102,7 +102,7 @@ class Merge:
         return merged
 
 
-def _is_typed(value: dict[str, Any]) -> bool:
+def _looks_handwritten(value: dict[str, Any]) -> bool:
     """Whether it looks like a number that somebody wrote. A measured or random one differs without any edit."""
     return "number" in value and len(value["number"]) <= _MAX_TYPED_DIGITS
 

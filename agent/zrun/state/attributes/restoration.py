@@ -105,7 +105,7 @@ class Restoration:
         # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
         missing = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
         started_over: set[str] = set()
-        for path in sorted(self._records, key=self._turn):
+        for path in sorted(self._records, key=self._restore_order):
             name = _split(path)[0]
             record = self._records[path]
             if path in self.restored or self._is_left(path):
@@ -177,7 +177,7 @@ class Restoration:
             if alias is not None:
                 self._records.setdefault(aliases[alias] + path.removeprefix(alias), self._records.pop(path))
 
-    def _turn(self, path: str) -> int:
+    def _restore_order(self, path: str) -> int:
         """Return a record's place in the order of restoring.
 
         Objects come before the flags that say that they exist. A state_dict() comes last, and overrides attributes.

@@ -90,15 +90,15 @@ class Audit:
     reported between steps, so `checkpoint.strict` never raises inside the script's own code.
     """
 
-    def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
-        self._here = here
+    def __init__(self, context: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
+        self._context = context
         self._train_state = train_state
         self._resumed_step = step
         self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
 
-        self._state_guard = Guard("the audit of unsaved state", here.warn)
-        self._optimizer_guard = Guard("the audit of optimizers and schedulers", here.warn)
-        self._repeat_guard = Guard("the audit of repeated steps", here.warn)
+        self._state_guard = Guard("the audit of unsaved state", context.warn)
+        self._optimizer_guard = Guard("the audit of optimizers and schedulers", context.warn)
+        self._repeat_guard = Guard("the audit of repeated steps", context.warn)
 
         self._steps_since_scan = 0
         self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
@@ -107,17 +107,17 @@ class Audit:
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
 
-        self._recorder = StepRecorder(here, StorageThread())
+        self._recorder = StepRecorder(context, StorageThread())
         self._recorder.listener = self._compare
-        earlier = self._repeat_guard.wrap(self._recorder.read)(here.attempt - 1, step) or {}
+        earlier = self._repeat_guard.wrap(self._recorder.read)(context.attempt - 1, step) or {}
         # After a change of the global batch, the steps cannot be compared.
-        if verifier_of(here).has_other_steps:
+        if verifier_of(context).has_other_steps:
             earlier = {}
         for record in earlier.values():
             if record.step > step + 1:  # by then, rounding may have decided an overflow
                 record.parts.pop(Part.SCALER, None)
 
-        self._repeats = _SessionSteps(here, step, earlier)
+        self._repeats = _SessionSteps(context, step, earlier)
         loss_tolerance = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
         self._repeats.tolerances = {
             Part.SAMPLES: HOST_TOLERANCE,
@@ -134,7 +134,7 @@ class Audit:
         is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
         self._repeats.stream = dataset if is_stream else None
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
-        train_state.on_capture = self._state_guard.wrap(self._captured)
+        train_state.on_capture = self._state_guard.wrap(self._scan)
 
     def step_begun(self, step: int, batch: Any) -> None:
         """Measure the `batch` that the script is about to receive, and report pending risks."""
@@ -187,7 +187,7 @@ class Audit:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
                 self._trial_capture(run_state)
         if self._changes is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._changes.cost:
-            self._state_guard.wrap(self._captured)(None, [])
+            self._state_guard.wrap(self._scan)(None, [])
 
         self._report()
         # After 1, 2, 4, 8... steps, and at a fixed interval.
@@ -201,12 +201,12 @@ class Audit:
         for check in (self._unregistered, self._recorder):
             if check is not None:
                 check.close()
-        if not (failed and self._here.settings.strict):
+        if not (failed and self._context.settings.strict):
             self._report()
 
     def _report(self) -> None:
         while self._risks:
-            self._risks.pop(0).report(self._here)
+            self._risks.pop(0).report(self._context)
 
     def _record_input(self, step: int, value: object) -> None:
         self._recorder.add(step, {Part.SAMPLES: {"input": value}})
@@ -216,9 +216,9 @@ class Audit:
             if isinstance(finding, FoundRisk):
                 self._risks.append(finding)
             else:
-                finding.report(self._here)
+                finding.report(self._context)
 
-    def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
+    def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         """Scan for unsaved changes. `values` are those of a capture, or None for a scan between captures."""
         self._steps_since_scan = 0
         self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
@@ -249,4 +249,4 @@ class Audit:
         message = (
             f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
         )
-        FoundRisk(Risk.RANKS_DIFFER, message).report(self._here)
+        FoundRisk(Risk.RANKS_DIFFER, message).report(self._context)

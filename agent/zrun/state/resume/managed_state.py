@@ -126,7 +126,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._generators: dict[str, Any] | None = None
         self._state: TrainState | None = None
         self._attribute_state: AttributeState | None = None
-        self._done = 0
+        self._framework_step = 0
         """The framework's step at the last safe point."""
         self._offset = 0
         """The job's step minus the framework's."""
@@ -325,7 +325,7 @@ class ManagedTraining(Saver, DiskPolicy):
     def _move_to(self, done: int, job_step: int) -> None:
         self._sequence.continue_after(job_step)
         self._offset = self._sequence.step - done
-        self._done = done
+        self._framework_step = done
 
     def _resume(self, saved: Saved, build: Callable[[], TrainingParts]) -> None:
         context = self._context
@@ -388,7 +388,7 @@ class ManagedTraining(Saver, DiskPolicy):
             if self._saved is not None and not has_stepped:
                 failed_restores.record_error(self._saved.step, error, follows_restore=True)
             else:
-                failed_restores.record_error(self._done, error, follows_restore=False)
+                failed_restores.record_error(self._framework_step, error, follows_restore=False)
 
     def _call_failed(self, error: Exception) -> None:
         if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
@@ -435,7 +435,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 values that the loop needs before `start`, with the number of completed epochs as `epoch`.
 
         """
-        if not self._is_running or step <= self._done:
+        if not self._is_running or step <= self._framework_step:
             return
         with self.guard:
             position, self._framework_saved = locate()
@@ -448,7 +448,7 @@ class ManagedTraining(Saver, DiskPolicy):
         if self._unclaimed_step is not None:
             self._saver.checkpoints.claim(self._unclaimed_step)
             self._unclaimed_step = None
-        self._done = step
+        self._framework_step = step
         self._sequence.step = step + self._offset
         self._sequence.values = {
             "training": self.id,
@@ -530,7 +530,7 @@ class ManagedTraining(Saver, DiskPolicy):
             return
         saver = self._saver
         with self.guard:
-            if step > self._done:
+            if step > self._framework_step:
                 self._advance(step, position)
                 self._framework_saved = False
                 saver.checkpoints.finish()  # it may be reading the slot

@@ -52,7 +52,7 @@ _SLOW: Final = 2.0
 _WAITED_S: Final = 1.0
 """Do not warn before training has waited this long for saves in total."""
 _WARN_EVERY_S: Final = 30.0
-_LATE: Final = 2
+_VOTE_LATE: Final = 2
 """The vote in `agreed` of a rank that cannot wait. The others vote 0 if they are ready, and 1 if not."""
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
@@ -121,7 +121,7 @@ class CheckpointManager:
         self._rank = rank
         self._fingerprint: dict[str, Any] = {}
         self._saved_step: int | None = None
-        self._begins = True
+        self._lacks_own_checkpoint = True
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
         self._in_memory = False
@@ -245,7 +245,7 @@ class CheckpointManager:
         self.frozen.set_up(self._train_state)
         restored = self._load()
         if (progress := restored.progress) is not None:
-            self._begins = not restored.own
+            self._lacks_own_checkpoint = not restored.own
             self._in_memory = restored.tier == "memory"
             self._from_other_run = restored.tier == "disk" and not restored.own
             self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
@@ -343,7 +343,7 @@ class CheckpointManager:
                 raise error
             self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
 
-        if not (self._begins and self._settings.save_initial):
+        if not (self._lacks_own_checkpoint and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
             if not self._request(progress, hold_s=_HELD_S):
@@ -385,8 +385,8 @@ class CheckpointManager:
     def agreed(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
         with in_phase(self._context, Phase.SAVE):
-            votes = self._consensus.numbers(_LATE if late else int(not ready))
-            return _LATE in votes or not any(votes)
+            votes = self._consensus.numbers(_VOTE_LATE if late else int(not ready))
+            return _VOTE_LATE in votes or not any(votes)
 
     def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
         """Start a background save of the completed step. Call on all ranks at the same step.

@@ -114,7 +114,7 @@ class DataLoaderFeeder(Feeder):
         self._expected: list[int] | None = None
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
         self._script_rng: GlobalStates | None = None
-        self._compared = False
+        self._has_compared_ranks = False
 
         self._resizer = Resizer(context)
         self._limit: int | None = None
@@ -234,7 +234,8 @@ class DataLoaderFeeder(Feeder):
             return
 
         own = self._saved.pop("rank", None)
-        if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:  # the same ranks
+        # A layout begins with the numbers of ranks and of replicas. If those are unchanged, the cursor is this rank's.
+        if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:
             cursor = own["cursor"]
         self.skipped = list(progress.quarantined)
         self._ordinal = cursor.get("ordinal", progress.step)
@@ -365,13 +366,13 @@ class DataLoaderFeeder(Feeder):
             self._expected = None
             self._other_data().report(self._context)
 
-        self._pass_quarantined(step)
+        self._skip_quarantined(step)
         if batch is passes.END:
             if not self.batch_index:
                 raise UsageError(f"the DataLoader yields no batch in epoch {self.epoch}", "give every rank some data")
             return None
 
-        if not self._compared:
+        if not self._has_compared_ranks:
             self._compare_ranks(self._pass, batch)
         name = self._batch_id(self.batch_index)
         self._advance()
@@ -395,7 +396,7 @@ class DataLoaderFeeder(Feeder):
         self._ordinal += 1
         self.batch_index += 1
 
-    def _pass_quarantined(self, step: int) -> None:
+    def _skip_quarantined(self, step: int) -> None:
         while self._quarantined and (name := self._batch_id(self.batch_index)).is_in(self._quarantined):
             end = self._pass.end if isinstance(self._pass, StreamPass) else self.length
             if end is not None and self.batch_index >= end:  # the ordinal belongs to the next epoch
@@ -409,7 +410,7 @@ class DataLoaderFeeder(Feeder):
             return self._pass.has_next()
 
     def end_epoch(self, epoch: int, step: int) -> None:
-        self._pass_quarantined(step + 1)
+        self._skip_quarantined(step + 1)
         self.close()
         self._streams.end_pass()
         self.epoch = epoch + 1
@@ -485,7 +486,7 @@ class DataLoaderFeeder(Feeder):
 
     def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
         """Check once that the sampler splits the data by data-parallel rank. Collective."""
-        self._compared = True
+        self._has_compared_ranks = True
         if not self._indexed:
             return
         following = current.state_dict()["next"]
