@@ -127,7 +127,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
     differing = {aspect for aspect, _ in tally.firsts}
 
-    outcome = {}
+    outcome: dict[str, str] = {}
     for aspect in _ASPECTS:
         if aspect in why_not:
             outcome[aspect] = NOT_COMPARED

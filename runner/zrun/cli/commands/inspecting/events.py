@@ -29,7 +29,7 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
         convert = format_record
     else:
         convert = _story_formatter()
-    put = console.put_json_line if as_json else console.put_line
+    put: Callable[[Any], None] = console.put_json_line if as_json else console.put_line
 
     def show(records: Iterable[dict[str, Any]], last: int = 0) -> None:
         """Print the `last` records that have a line, or all of them if `last` is 0."""
