@@ -1,12 +1,23 @@
 """Decides whether to quarantine a batch that keeps failing on the same rank before the optimizer step.
 
-If the failure then recurs on another batch before the skipped batch's step completes, the cause is the code and the
-quarantine is lifted.
+To *quarantine* a batch is to skip it in all later attempts. Each attempt that the batch ends is a *strike* against it,
+and `data.quarantine_after` strikes are needed. If the next batch then fails in the same way, the cause is the code, and
+the quarantine is *lifted*. blame.py calls `decide_quarantine`, and job/end.py applies the result.
 
-Under Trainer and Lightning, the quarantine names the step and not the batch, and the next batch is in the next step.
+What can be skipped depends on the loop:
 
-To *quarantine* a batch is to skip it in all later attempts. Each attempt that it ends is a *strike* against it, and
-`data.quarantine_after` strikes are needed. blame.py calls `decide_quarantine`, and job/end.py applies the result.
+    Loop                Name                                  After the skip
+    Session             e2-s001840-7f3a9c21, a batch          the same step takes the next batch
+    Trainer, Lightning  s001840, a step (`any_batch_at`)      the step counts, and the next one begins
+    any other           b-04d17f3a9c21 (`names_content`)      zrun cannot skip it
+
+A GPU runs behind its host, so a device error may come from any step in `failure.step_range`, say 40 to 42. The retry
+synchronizes with the GPU in those steps. If it fails in step 41, the error is *located*, and both attempts count as
+strikes against that step's batch.
+
+`job.spent` is the record of earlier failures. It has the strikes, the last failure's signature (`same_as`), and three
+facts about the latest quarantine: its error (`poison_frame`), the attempt that this error ended (`poison_attempt`), and
+the step whose completion shows that the skip has helped (`poison_step`).
 """
 
 from dataclasses import dataclass
@@ -30,7 +41,10 @@ _BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_ba
 
 @dataclass(frozen=True, slots=True)
 class QuarantineDecision:
-    """A quarantine decision: leave out the batches or samples in `entries` from now on, or lift that for `lift`."""
+    """A quarantine decision: leave out the batches or samples in `entries` from now on, or lift that for `lift`.
+
+    The job restarts only if there are `entries`. Any other decision fails it, with `reason`.
+    """
 
     reason: str
     entries: tuple[str, ...] = ()
@@ -115,8 +129,10 @@ def describe_effect(failure: Failure) -> str:
 
 def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
     """Return whether a skipped step has raised twice, as in a callback that needs its gradients."""
+    # Before V7, such a failure did not lift the quarantine.
     is_skipped = job.policy >= Policy.V7 and any_batch_at(failure.step or 0) in job.quarantined
     is_in_step = failure.kind is FailureKind.RAISED and failure.phase in {"step", "first_step"}
+    # An ECHO is an error that only reports a lost peer.
     is_own_error = failure.failed_read is None and weigh(failure) is not Weight.ECHO
     return is_skipped and is_in_step and is_own_error and verdict.same_as == job.spent.same_as
 
@@ -124,7 +140,7 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
 def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
     """Take one step out of the quarantine. Earlier ones stay, because the training has gone on without them."""
     is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
-    will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # see persist.py
+    will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # when the job ends; see job/persist.py
     if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
         effect = f"a resume repeats step {step}"
     else:
@@ -142,7 +158,10 @@ def has_saved_after(job: Job, step: int) -> bool:
 
 
 def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
-    """Return the step that a resume goes back to, because later states count a step that was skipped in vain."""
+    """Return the step that a resume goes back to, because later states count a step that was skipped in vain.
+
+    None means the newest state: no framework's step has been lifted, or the job follows the rules from before V7.
+    """
     if job.policy < Policy.V7 or not lifted or not names_ordinal(lifted[-1]):
         return None
     return ordinal_of(lifted[-1]) - 1
@@ -165,7 +184,7 @@ def _may_come_from_batch(job: Job, failure: Failure) -> bool:
     if failure.code == ErrorCode.DEVICE_ERROR:
         return failure.batch_is_suspect
 
-    # An allocation fails at once, so its batch is known. But something else may have taken the room.
+    # An allocation fails at once, so its batch is known. But a leak or another process may have filled the GPU.
     figures = parse_figures(failure.message or "")
     fillers = set() if figures is None else find_fillers(figures, find_gpu_steps(job, failure))
     return failure.growth is None and not fillers & {Filler.GROWTH, Filler.OTHER_PROCESS}
@@ -174,7 +193,8 @@ def _may_come_from_batch(job: Job, failure: Failure) -> bool:
 def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
     """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
 
-    All such failures look alike, and the host may have been past this step when an earlier one surfaced.
+    Without this rule, as before V8, it would pass for a repeat without progress and fail the job: all device errors
+    look alike, and the previous attempt's host may have been past this step when its error surfaced.
     """
     if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return False
@@ -196,7 +216,10 @@ def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] |
 
 
 def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
-    """The previous attempt's device error counts against the batch once this attempt has located it there."""
+    """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0.
+
+    Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
+    """
     if failure.step_range is None or attempt.number - 1 <= job.launched_after:
         return 0
 
@@ -234,7 +257,7 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 
 
 def strike_key(job: Job, failure: Failure) -> str:
-    """Return the key under which this failure's strikes are counted."""
+    """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`."""
     if failure.step_data is not None:  # an augmentation may change the id, and either of two ranks may raise first
         error = failure.code if _is_of_device(job, failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
@@ -242,12 +265,15 @@ def strike_key(job: Job, failure: Failure) -> str:
 
 
 def _is_of_device(job: Job, failure: Failure) -> bool:
-    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort."""
+    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
+
+    Before V8, such a failure was compared by its exception and line, like any other.
+    """
     return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
 
 
 def frame_of(job: Job, failure: Failure) -> str:
-    """Return what must be equal for two batches to have failed in the same way."""
+    """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
     if _is_of_device(job, failure):
         return failure.code
     return f"{failure.exception} at {failure.where}"

@@ -1,4 +1,13 @@
-"""Decides whether a failure is a bug, bad data or chance. restart_policy.py acts on the answer."""
+"""Decides whether a failure is a bug, bad data or chance. restart_policy.py acts on the answer.
+
+This module orders the evidence that its neighbours find:
+
+- A `QuarantineDecision` proposes to leave out a batch or sample that has ended enough attempts (its *strikes*). With
+  `lift`, it takes data back instead, because leaving that data out has not helped.
+- An `Occurrence` is an attempt that the same error has ended. Its `alike` has the failures of all ranks with that
+  error.
+- `verdict.same_as` is the signature of this failure, and `job.spent.same_as` that of the previous one.
+"""
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -76,12 +85,14 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
 
     Outages, broken hardware and the user's `restart.rules` have been dealt with before.
     """
+    # Before V8, attempts were not compared. An empty history turns off rules 3 and 4, and the exception in rule 5.
     history = []
     if job.policy >= Policy.V8 and verdict.failure is not None:
         history = find_occurrences(job, verdict.failure)
     samples = decide_for_samples(job, incident)
     data = samples or decide_quarantine(job, attempt, verdict)
 
+    # Rules 1 and 2.
     if data is not None and data.lift:
         return _blame_code_after_skip(job, data, history)
 
@@ -90,6 +101,7 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if data is None and awaits_next_strike(job, incident):
         return Blame(Culprit.UNDECIDED)
 
+    # Rules 3 to 5.
     if recurs_in_each_epoch(history):
         return _blame_place_in_epoch(history)
 
@@ -100,6 +112,7 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if data is not None:
         return _judge_first_step(job, in_this_step) or Blame(Culprit.BAD_DATA, data.reason, data.hint, data)
 
+    # Rules 6 to 8.
     if steps_to_synchronize(job, verdict.failure) or is_newly_located(job, attempt, verdict.failure):
         return Blame(Culprit.UNDECIDED)
 
@@ -114,7 +127,8 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
 def _bug(reason: str, occurrences: list[Occurrence]) -> Blame:
     """Blame a bug, and say so if the step had the epoch's short last batch.
 
-    A retry that has resumed just before that batch has seen no other, so any attempt's report counts.
+    A rank reports a `usual_size` only for such a batch. A retry that has resumed just before the batch has seen no
+    other size, so any attempt's report counts.
     """
     sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
     usual_size = next(filter(None, sizes), None)
@@ -126,6 +140,7 @@ def _bug(reason: str, occurrences: list[Occurrence]) -> Blame:
 
 
 def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occurrence]) -> Blame:
+    """Blame a bug (rule 1), and refer to the incident for which the data was left out."""
     blame = Blame(Culprit.BUG, data.reason, data.hint, data)
     for occurrence in history:
         if occurrence.attempt.number == job.spent.poison_attempt:

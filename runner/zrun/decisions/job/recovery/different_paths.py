@@ -1,6 +1,8 @@
 """Ends a job whose ranks have provably taken different paths, if a retry would train from step 1 again.
 
-Such a retry would repeat all the work, most likely to reach the same disagreement. A retry that may resume is cheap.
+Ranks take *different paths* if they run different code and so call different collectives, as with an all-reduce under
+`if rank == 0`. A retry from step 1 would repeat all the work, most likely to reach the same disagreement. A retry that
+may resume is cheap, and is still made. Before V8, both were made.
 """
 
 from typing import Final
@@ -28,6 +30,7 @@ def _is_proved_disagreement(incident: Incident) -> bool:
     stall = incident.suspected
     if incident.verdict is None or not ranks_disagree(incident.verdict, stall, incident.roll):
         return False
+    # `roll` compares the ranks' collectives at the time of a failure, and gives reasons if they do not match.
     has_mismatch = incident.roll is not None and bool(incident.roll.because)
     return has_mismatch or (stall is not None and stall.provable)
 

@@ -1,4 +1,14 @@
-"""Finds how an error is spread over ranks, attempts and epochs. blame.py draws the conclusions."""
+"""Finds how an error is spread over ranks, attempts and epochs. blame.py draws the conclusions.
+
+The main pattern is a bug at one place of each epoch. With epochs of 100 steps, a broken evaluation fails after step
+100, and after the resume again after step 200. Each attempt makes progress, so no budget would end the job.
+
+A `Failure` has these clues, each of which may be None:
+
+- `data` describes the batch on which the rank was training: its `samples` in words, and their `indices` if known.
+- `epoch` has the failure's `place` in its epoch, and the first step of the epoch before (`since`).
+- `sample` and `failed_read` describe a sample that the dataset could not read.
+"""
 
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -23,7 +33,11 @@ class Occurrence(NamedTuple):
 
     @property
     def step(self) -> int:
-        """0 if there is none. A plain loop shows no step before its first update, but it has a batch by then."""
+        """The failure's step, or 0 if it has none.
+
+        A plain loop shows no step before its first update. So a rank with a batch is in step 1, unless an earlier
+        attempt has completed a step (`best_before`).
+        """
         if self.failure.step is None and self.failure.data is not None and not self.attempt.best_before:
             return 1
         return self.failure.step or 0
@@ -36,13 +50,14 @@ class Occurrence(NamedTuple):
 
     @property
     def is_on_different_data(self) -> bool:
-        """Ranks that share a model replica, as under tensor parallelism, have the same data."""
+        """Whether the ranks in `alike` had different data. Under tensor parallelism, for example, they may not."""
         batches = {failure.batch for failure in self.alike if failure.batch}
         shares = {failure.data["samples"] for failure in self.alike if failure.data}
         return len(batches) > 1 or len(shares) > 1
 
     @property
     def usual_size(self) -> int | None:
+        """The size of the other batches, if this one is the epoch's short last batch."""
         return self.failure.data["usual_size"] if self.failure.data else None
 
 
@@ -72,6 +87,7 @@ def is_script_exception(occurrence: Occurrence) -> bool:
     failure = occurrence.failure
     if verdict is None or verdict.fault is not FaultClass.CRASH or verdict.paths or occurrence.incident.lost_nodes:
         return False
+    # The last three are shortages: after a leak, of file descriptors, and of shared memory.
     if failure.outage or failure.growth or failure.open_files_limit or "shm_bytes" in failure.measurements:
         return False
     # An error without a line is the death of a loader's worker that was killed from outside.
@@ -91,6 +107,7 @@ def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
     for occurrence in occurrences:
         first_by_step.setdefault(occurrence.step, occurrence)
     series = [occurrence for step, occurrence in sorted(first_by_step.items()) if step]
+    # The newest attempt must be the first to have failed at a later step than all the others.
     if len(series) < 2 or series[-1] is not occurrences[-1]:
         return False
 
@@ -114,6 +131,7 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
     now = latest.failure.data
     if before is None or now is None:  # outside a step, or in a read that a skip has got past
         return earlier.failure.sample is not None and latest.failure.phase in _IN_STEPS
+    # The two batches have a sample in common, or may have one because their indices are unknown.
     return not (before["indices"] and now["indices"]) or any(index in before["indices"] for index in now["indices"])
 
 
@@ -135,6 +153,9 @@ def _follows_each_save(earlier: Occurrence, latest: Occurrence) -> bool:
     """Return whether the resume has jumped over the error, which has then come after as many steps as before.
 
     That shows the epochs of a script that saves and then evaluates, even if it has no DataLoader.
+
+    For example, attempt 1 starts at 0 and fails at step 100. Attempt 2 resumes from the save of step 100, and fails at
+    step 200. The failures are as far apart as the starts, and no step was repeated.
     """
     attempt = latest.attempt
     is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}

@@ -6,6 +6,14 @@ cause again as each report arrives. Once `is_evidence_complete` holds, job/end.p
 
 A suspected hang opens its incident earlier, in `handle_suspicion`, while the attempt still runs. Progress closes it as
 a false alarm. A proof, or the end of the PATIENCE or BUSY timer, leads to `fail_attempt`.
+
+Terms:
+
+- TRAINING holds the stages of an attempt without a known fault, and LEAVING those in which its ranks are asked to stop.
+- `weigh` ranks a failure from a CAUSE to an ECHO, which only reports a lost peer.
+- A *roll call* (`incident.roll`) says where each rank was in its collectives when the attempt failed.
+- A `Suspected` event is the hang detector's report. Its `blind_s` is how long the ranks have shown no progress.
+- The patience is *adaptive* if the user has set none, so that zrun chooses one for each suspicion.
 """
 
 from collections.abc import Sequence
@@ -99,7 +107,12 @@ def fail_attempt(
 
 
 def check_member(context: EventContext, node: Member) -> None:
-    """Handle a node report that itself shows that the attempt cannot continue."""
+    """Handle a node report that itself shows that the attempt cannot continue.
+
+    A node shows that in three ways: it reports a failed rank, it has a new agent (another `boot`) without the ranks, or
+    it is idle although it has `seen` the order for this attempt. The first such report fails the attempt. During a
+    stop, a failed rank forces the stop instead. After another fault, a node without its ranks joins that incident.
+    """
     job = context.job
     current = job.current
     assignment = current.assignment_of(node.name) if current is not None else None
@@ -126,7 +139,11 @@ def check_member(context: EventContext, node: Member) -> None:
 
 
 def handle_node_lost(context: EventContext, node: Member) -> None:
-    """Handle an expired lease. If the node's workers may still be running, only update the job's reason."""
+    """Handle an expired lease. If the node's workers may still be running, only update the job's reason.
+
+    They may be running if the lease is *extended*, because the node's ranks may still work with the others, or if the
+    node is *excused*, because all nodes are silent.
+    """
     job = context.job
     if not is_member(job, node.name):
         return
@@ -253,7 +270,11 @@ def handle_patience_expired(context: EventContext) -> None:
 
 
 def _awaits_second_rank(job: Job, incident: Incident) -> bool:
-    """Ranks reach their first step at different times, and a second one with the same error would show a bug."""
+    """Return whether just one of several ranks has raised in the job's first step, so that zrun waits for another.
+
+    Ranks reach that step at different times, and a second one with the same error would show a bug. Before V8, there
+    was no such wait.
+    """
     if job.policy < Policy.V8 or job.current is None or (job.current.world or 0) < 2 or len(incident.failures) != 1:
         return False
     failure = incident.failures[0]
@@ -319,6 +340,7 @@ def update_verdict(context: EventContext) -> None:
         nodes = ", ".join(incident.lost_nodes)
         verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
 
+    # The roll call's reasons follow the main reason, unless the suspicion itself has named the mismatched collectives.
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
     if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
         verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
@@ -391,7 +413,11 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
-    """Refine a verdict with what the job knows beyond the failures, such as its history and its nodes' health."""
+    """Refine a verdict with what the job knows beyond the failures, such as its history and its nodes' health.
+
+    Each `attribute_to_*` returns the verdict unchanged unless its cause applies. An older policy lacks the later
+    causes. A *refusal* is an end that zrun's own code in a rank has chosen, and *growth* is a leak.
+    """
     if job.policy >= Policy.V5:
         verdict = attribute_to_refusal(verdict)
     if job.policy >= Policy.V6 and job.spec is not None:
@@ -481,6 +507,7 @@ def _add_lost_node(context: EventContext, node: Member) -> None:
 
 
 def _adopt(current: AttemptRecord, node: Member) -> None:
+    """Assign the node's part of the attempt to its new agent."""
     current.assignments = tuple(
         replace(assignment, boot=node.boot) if assignment.node == node.name else assignment
         for assignment in current.assignments
@@ -499,6 +526,7 @@ def _close_false_alarm(context: EventContext, event: Suspected) -> None:
 
 
 def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
+    """Return whether no more is expected from the node: its stacks after a suspected hang, and else its failures."""
     if is_lost(job, node) or (node.doing is Doing.IDLE and is_down(job, node)):
         return True
     if incident.suspected is not None:

@@ -1,8 +1,12 @@
 """Waits out an outage: the job tries again with a growing delay, and the failures count against nothing.
 
-An outage begins with the first attempt that it ends, and is over once the job gets further than before. Both are read
-from the attempts of the launch, so the only state is `Incident.waited`. After `restart.outage_wait`, its failures count
-like crashes. A job without any step gets less than a minute, because its address may simply be mistyped.
+An *outage* is a failure of something outside the job, such as its storage or a data server. faults.py recognizes one
+with `attribute_to_outage`, and restart_policy.py then asks `decide_wait`. By default, the next try comes after 2 s at
+first, after 20 s once the outage has lasted a minute, and never later than after 120 s.
+
+An outage begins with the first attempt that it ends, and is over once the job gets further than before. Both times are
+read from the attempts of the launch, so the only state is `Incident.waited`. After `restart.outage_wait`, the failures
+count like crashes. A job without any step gets less than a minute, because the server's address may simply be mistyped.
 """
 
 from dataclasses import dataclass, replace
@@ -24,7 +28,8 @@ DEFAULT_DELAY: Final = Backoff(2.0, 120.0)
 _DELAY_SHARE: Final = 1 / 3
 """The delay is this share of the outage so far, which bounds the time lost after its end."""
 _UNPROVEN_S: Final = 40.0
-"""After its second attempt, a job without a step tries only if that would fail within this time of its start."""
+"""A job without a step gets a third or later attempt only if that would end within this time of the first one's
+start."""
 _SET_UP_FAILURES: Final = frozenset(
     {
         FailureKind.RAISED,
@@ -58,6 +63,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     Libraries disguise an outage, for example as a missing file or an empty dataset.
     """
     failure = verdict.failure
+    # A failure beyond WEAK is never a cause: the rank has only lost a peer, or zrun has ended it.
     if failure is None or verdict.fault is not FaultClass.CRASH or weigh(failure) > Weight.WEAK:
         return verdict
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
@@ -102,6 +108,7 @@ def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s:
     """Decide the wait of a job that has never taken a step; see `_UNPROVEN_S`."""
     first = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
+    # The longest delay after which another attempt of the same length would still end in time.
     room_s = first.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
     if first is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s

@@ -1,7 +1,17 @@
 """Decides whether to restart after a fault, and explains the decision.
 
-`decide` does not modify the job; `charge` then updates its budgets. If a job has already run and cannot start on a new
-node, the fault counts against that node. A setup failure on a node where the job has run counts against the job.
+job/end.py calls `decide`, which does not modify the job, and then `charge`, which updates the budgets in `job.spent`.
+The first of these steps that has an answer decides:
+
+1. `_decide`: settings and errors that rule out a restart, and the free restarts after a refusal or in an outage.
+2. `_decide_by_cause`: a resume option that has not worked, or a node that is to blame. If a job has already run and
+   cannot start on a new node, the fault counts against that node.
+3. `_special_case`: bad data (*poison*), a bug, or too many attempts without progress.
+4. `_decide_by_budget`: the ordinary restart.
+
+In a *refusal*, zrun's code in the ranks ends an attempt on purpose, so that the next one resumes in another way. A
+*resume option* is an argument of the script, such as `--resume`, for which zrun tries one value per attempt. The ranks
+remember both in their *ledger*, a record in the run directory that outlives the attempt.
 """
 
 from collections.abc import Sequence
@@ -87,6 +97,7 @@ class Decision:
     charged: FaultClass | None = None
     quarantine: tuple[str, ...] = ()
     lift: tuple[str, ...] = ()
+    """The data to take back, because leaving it out has not helped."""
     unfit: tuple[str, ...] = ()
     """Nodes to exclude from this job. If there are any, no budget is charged."""
     hint: str = ""
@@ -96,6 +107,7 @@ class Decision:
     exclude: tuple[str, ...] = ()
     """Suspect nodes that the next attempt avoids."""
     move: RankMove | None = None
+    """Set if ranks move to another node, to show whether their failure follows them."""
     recurs: bool = False
     """Another attempt is expected to fail in the same way."""
     free: bool = False
@@ -115,6 +127,7 @@ def forbids_restarts(job: Job) -> bool:
 
 
 def _has_no_restarts(job: Job) -> bool:
+    """Return whether `max_restarts` is 0. Before V3, that still allowed the restarts that have no limited budget."""
     return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
 
 
@@ -133,6 +146,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
 
+    # The user has launched an unfinished job again, whose agents are gone. No setting forbids that new attempt.
     if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     if incident.fault is FaultClass.EXIT:
@@ -206,6 +220,7 @@ def _decide_by_cause(
     if rule is None and (moved := _decide_to_move(job, attempt, incident, verdict)):
         return moved
 
+    # These are crashes of a node's agent or shim, not of the script.
     crashes = consecutive_crashes(job, incident)
     if rule is None and (special := _special_case(job, attempt, incident, verdict, crashes)):
         return special
@@ -229,6 +244,7 @@ def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) ->
     """Restart for free after zrun has refused a resume or a set-up, unless that keeps happening."""
     refusals = [other for other in job.incidents if other.fault is FaultClass.REFUSAL]
     loop_refusals = [refusal for refusal in refusals if _has_code(refusal, ErrorCode.LOOP_REFUSED)]
+    # Give up if each of the last `most` attempts was refused. A loop refusal is the refused resume of a captured loop.
     for counted, most in ((loop_refusals, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
         if sum(refusal.attempt > attempt.number - most for refusal in counted) >= most:
             hint = "check that the ranks can write to the run directory"
@@ -303,6 +319,7 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
     spent = job.spent
     spent.same_as = verdict.same_as
     spent.sync_steps = decision.sync_steps or spent.sync_steps
+    # Since V3, zrun holds no host memory in the attempts after one that has run out of it.
     if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
         spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
     spent.move = decision.move or spent.move
@@ -402,6 +419,7 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
         return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
 
     wait = _backoff(job, attempt, restart, fault)
+    # The total to show: with a budget of 5, of which 1 is used, and 2 of `max_restarts` left, this is "restart 2 of 3".
     most = min(limit, used + restart.max_restarts - job.spent.restarts)
     reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
     return Decision(restart=True, reason=reason, backoff_s=wait, charged=fault)

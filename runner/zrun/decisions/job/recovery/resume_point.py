@@ -2,6 +2,18 @@
 
 It counts only on what zrun has seen: a finished save, and a way to have it loaded. A restart may therefore do better
 than the answer, but must not do worse.
+
+`find_resume_point` takes the first of these that exists:
+
+1. zrun's own state or the script's newest save, whichever a restart would prefer.
+2. The checkpoint from before the job with which the first attempt began.
+3. The start of the training, with the `Obstacle` to a resume.
+
+An attempt's `protection` is its ranks' report of the kind of loop, of who saves it, and of whether it has loaded a
+state. A *resume risk* is a rank's warning that a resume would not be exact. An *export* is a save of the weights
+without the optimizer.
+
+The functions from `has_lost_work` on use these facts for the job's messages.
 """
 
 import shlex
@@ -71,6 +83,7 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
     state = find_state(job, snapshot_step)
     script_point = _find_script_checkpoint(job)
     if script_point is not None and state is not None and job.script_save is not None:
+        # The script's save wins if it is newer by more than `lead` steps. With None, it is never certain to win.
         lead = job.script_save.save.lead
         return script_point if lead is not None and script_point.step > state.step + lead else state
     return state or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
@@ -185,6 +198,7 @@ def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
     has_loaded = attempt.protection.has_loaded if attempt.protection is not None else None
     if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
         return False
+    # For both values, None means unknown, which proves no loss.
     began_at_one = attempt.resumed_step == 0 or has_loaded is False
     return began_at_one and any(other.has_trained for other in job.attempts if other.number < attempt.number)
 
@@ -199,7 +213,7 @@ def own_checkpoint_step(job: Job) -> int | None:
 
 
 def name_step(step: int, origin: str) -> str:
-    """A script that has begun with an `origin` gives the step a higher number."""
+    """Name a step. A script that began from an earlier checkpoint (`origin`) has a higher number for it than zrun."""
     if origin:
         return f"step {step} (counted from this job's start)"
     return f"step {step}"

@@ -2,6 +2,9 @@
 
 The exception is likely to recur and end the job, so the retry saves shortly before it. That save is collective, and is
 zrun's own addition: if it ends the attempt, the next one goes without it, and shows what the script itself does.
+
+A failure's `boundary` is the last step before its exception after which zrun could have saved: normally 60 for an
+exception in step 61. `job.spent` keeps the chosen step (`save_at`) and the previous failure's signature (`same_as`).
 """
 
 from typing import Final
@@ -23,6 +26,7 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
     cause = incident.verdict.failure if incident.verdict is not None else None
     if cause is None or not cause.boundary or incident.fault is FaultClass.REFUSAL:
         return job.spent.save_at
+    # Before V6, only the rank that had raised was considered.
     if job.policy < Policy.V6:
         return cause.boundary
     # A rank that is stuck in an earlier step would never join the save.
@@ -38,6 +42,7 @@ def ended_in_retry_save(job: Job, incident: Incident) -> bool:
     verdict = incident.verdict
     if job.policy < Policy.V6 or job.spent.save_at is None or verdict is None:
         return False
+    # The save is not to blame for a fault from outside the ranks, or for the earlier exception coming again.
     if verdict.fault not in _OF_RANKS or verdict.same_as == job.spent.same_as:
         return False
 

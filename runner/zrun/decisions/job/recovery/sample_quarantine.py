@@ -1,8 +1,12 @@
 """Decides whether to quarantine samples of a script's own training set. The ranks then read others in their place.
 
-A sample is quarantined once it has raised in `data.quarantine_after` attempts, on any rank. Until the job has got
-further than before, a substitute that raises shows that the samples were not the cause, and their quarantine is lifted.
-So an error that hits every sample ends the job in the third attempt.
+Each attempt in which reading a sample raises, on any rank, is a *strike* against that sample. After
+`data.quarantine_after` strikes it is *quarantined*: later attempts read a *substitute* instead. If the substitute
+raises too before the job has got any further, the sample was not the cause, and its quarantine is *lifted*. So with two
+strikes, an error that hits every sample ends the job in the third attempt.
+
+A `FailedRead` names the dataset (`source`) and the sample's `index`. Its `spare` is another sample that the same
+process has read without an error, or None if there is no such sample.
 """
 
 from dataclasses import dataclass
@@ -75,7 +79,8 @@ def _failed_reads(incident: Incident) -> list[FailedRead]:
 def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
     """Return the training samples that raised in this incident, with the evidence of all attempts of this launch.
 
-    An attempt that resumes just before the sample has read nothing else, and has not trained yet.
+    Earlier attempts are needed, because one that resumes just before the sample has no spare, and cannot tell yet
+    whether the dataset is used for training.
     """
     if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return []
@@ -102,7 +107,11 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
 
 
 def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
-    """Return the latest quarantined samples if replacing them has not helped, and else nothing."""
+    """Return the latest quarantined samples if replacing them has not helped, and else nothing.
+
+    The latest quarantine followed attempt `poison_attempt` (0 if there is none), for an error with the signature
+    `poison_frame`. It is confirmed for good once the job has completed `poison_step`.
+    """
     spent = job.spent
     cause = incident.verdict.failure if incident.verdict is not None else None
     reads = _failed_reads(incident)

@@ -17,7 +17,7 @@ from zrun.decisions.views.schema import SavedStatus
 
 _LATENESS: Final = 1.25
 _REPORT_S: Final = 2.0
-"""A save is given up once it is late by that factor of its interval, and by this time for its report."""
+"""The next save is awaited for `_LATENESS` times its expected interval, plus `_REPORT_S` for its report to arrive."""
 
 
 class Use(StrEnum):
@@ -54,12 +54,14 @@ def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
 
 
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
+    """Record a save that the script has finished, and release a signal that was held back for it."""
     job = context.job
     job.script_save = event
     job.script_saved_at = context.now
     job.script_origin = event.save.origin or job.script_origin
     if event.save.step > job.best_saved_step and not event.save.is_export:
         job.best_saved_step = event.save.step
+        # Since V7, a newer save counts as progress, even if an earlier attempt had trained further.
         if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
             job.current.has_newer_save = True
 
@@ -68,7 +70,11 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
 
 
 def hold_s(context: EventContext, within_s: float) -> float:
-    """Return how long to wait for the next save: 0 unless it is due within half of the time that is left."""
+    """Return how long to wait for the next save: 0 unless it is due within half of the time that is left.
+
+    A script that saves every 40 s (`next_s`), and did so 30 s ago, is given 1.25 * 40 + 2 - 30 = 22 s. That needs a
+    preemption with at least 44 s left (`within_s`).
+    """
     job = context.job
     last = context.job.script_save
     if last is None or last.attempt != job.attempt or not last.save.next_s:

@@ -70,6 +70,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     """Return whether the script failed in the same way on every rank before the first step."""
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
         return False
+    # A plain loop still shows its set-up during step 1. Since V8, a batch in `data` proves that this step has begun.
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
 
