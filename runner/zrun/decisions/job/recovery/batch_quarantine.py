@@ -65,7 +65,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
 
-    if failure.step_data is not None:
+    if _is_in_framework_step(failure):
         if verdict.paths:  # the ranks have run different code, which skipping would only hide
             return None
         return _decide_for_step(job, attempt, failure, spec.data)
@@ -89,6 +89,11 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     if bad_loss:
         evidence = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
     return _add_within_limit(job, spec.data, str(failure.batch), evidence)
+
+
+def _is_in_framework_step(failure: Failure) -> bool:
+    """Return whether Trainer or Lightning has failed in a step that zrun can skip."""
+    return failure.step_data is not None
 
 
 def _name_cause(failure: Failure) -> str:
@@ -203,7 +208,7 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
 
 
 def _can_be_skipped(failure: Failure) -> bool:
-    if failure.step_data is not None:
+    if _is_in_framework_step(failure):
         return weigh(failure) is not Weight.ECHO
     return bool(failure.batch) and not names_content(failure.batch or "")
 
@@ -258,7 +263,7 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 
 def strike_key(job: Job, failure: Failure) -> str:
     """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`."""
-    if failure.step_data is not None:  # an augmentation may change the id, and either of two ranks may raise first
+    if _is_in_framework_step(failure):  # an augmentation may change the id, and either of two ranks may raise first
         error = failure.code if _is_of_device(job, failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
     return f"{failure.batch}@{failure.rank}"
