@@ -5,6 +5,16 @@ to a file, REQUEST. It then runs `python -m zrun.cli.takeover REQUEST` in the la
 
 This process turns the launch into a job, with the settings of the whole command. It removes REQUEST once it has
 accepted the launch. Otherwise the launcher starts the ranks itself. The exit code is that of the job.
+
+There are four kinds of Launch:
+
+    ordinary      `words` is a torchrun command line
+    `is_single`   the launcher would have started one plain Python process, and `words` are its arguments
+    `is_stage`    a single process without any launcher: a Lightning script that the command runs directly
+    `is_task`     the launcher is srun, and this node is one of its tasks
+
+The CommandContext describes the whole command. Its `job` is the id of the *host*, the job that runs the command, and is
+empty if the command runs as a plain child. The command's processes share their state in the CommandFolder.
 """
 
 import json
@@ -66,6 +76,7 @@ def main(request_file: Path) -> int:
         request = _read_launch(launch, context)
     except (Wrong, SpecError, UsageError) as error:
         why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
+        # If a hook inside the launcher will offer this launch once more, it is too early to warn.
         if not launch.is_offered_again:
             redactor = Redactor(secrets.values())
             line = shlex.join(map(redactor.text, launch.words))
@@ -111,6 +122,7 @@ def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> N
 def _read_launch(launch: Launch, context: CommandContext) -> Request:
     """Return the job that does what the launcher would have done. Raises Wrong, SpecError or UsageError."""
     variables = {name: value for name, value in env.snapshot().items() if name != "PYTHON_EXEC"}
+    # The Translation collects the job's fields.
     command = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
     if launch.python != sys.executable or is_installed_apart():
         command.environment = variables | {"PYTHON_EXEC": launch.python}
@@ -172,6 +184,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
+    """Run the launch as a job, unless CommandPart finds that an earlier run has finished it. Return the exit code."""
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
         part.activity = _describe(request.spec)
@@ -184,6 +197,7 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
 
     part.finish(code)
+    # Whether the program has chosen its exit status itself.
     is_own_status = part.folder is not None and own_status(read_verdict(part.folder))
     code = in_front.finish_host(part.folder, code) if node is None else code
     if is_own_status:  # it may equal one of zrun's exit codes, which would end the command

@@ -33,7 +33,17 @@ class Form(Enum):
 def choose_form(
     options: Mapping[str, str], program: list[str], variables: Mapping[str, str], *, says_run: bool
 ) -> Form:
-    """Return the form. After the word `run`, launchers and `python` are translated, as in a job file."""
+    """Return the form for `zrun [run] OPTIONS PROGRAM`. `says_run` tells whether the user has typed `run`.
+
+    After that word, zrun replaces a launcher or `python`, as it does in a job file:
+
+        program                                without `run`   with `run`
+        train.py                               RANKS           RANKS
+        python train.py                        COMMAND         RANKS
+        torchrun train.py                      LAUNCHER        RANKS
+        a shell script that names a launcher   LAUNCHER        LAUNCHER
+        any other shell script                 COMMAND         COMMAND
+    """
     has_torchrun_variables = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
     if (
         not program
@@ -43,6 +53,7 @@ def choose_form(
     ):
         return Form.RANKS
 
+    # Read the words as a job's `run`, only to learn what kind of program they start.
     translation = Translation(list(program), Path.cwd(), variables, once_per_node=True)
     try:
         translate(translation)
@@ -51,6 +62,7 @@ def choose_form(
         is_program = "/" not in program[0] or os.access(program[0], os.X_OK)
         return Form.LAUNCHER if is_program and not says_run else Form.RANKS  # such as `python -c` or `time`
 
+    # The translation sets `launcher: exec` for a program that is executed, as opposed to a Python script.
     is_executed = "launcher" in translation.settings
     if translation.names_launcher:
         is_inside_script = is_executed and Path(translation.run[0]).name not in LAUNCHERS

@@ -27,7 +27,7 @@ class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A command, stored as digests, because its values may be secret.
 
     Attributes:
-        identity: Hidden with the run's id. None in the records of releases up to 0.4.0.
+        identity: Its settings, words and variables, as digests salted with the run's id. None up to release 0.4.0.
         has_twin: Another run had the same identity at the same time, or below the same command. So nothing tells which
             of the two a repetition means.
         command: In those old records, a digest of the words and the settings.

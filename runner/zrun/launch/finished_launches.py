@@ -2,6 +2,9 @@
 
 The rest of the command may need what that launch has saved, so those files must still be there. The first node decides
 (command_part.py). It notes each pass in the run directory, and the other nodes follow that note.
+
+Each node keeps a *record* of the launch in the run directory (launch_record.py). In the old *format 1*, the record's
+file name had a digest of the command, `old_command`. Today the record itself holds the command, as its `caller`.
 """
 
 import os
@@ -49,10 +52,11 @@ class EarlierLaunch:
         As with runs, a command continues by itself only after a preemption or an interruption.
         """
         status = launch_record.read_status(self.path)
+        # A command that was interrupted has left no exit status.
         return status in (None, Exit.PREEMPTED) or (resume_asked and status != Exit.DONE)
 
     def is_below(self, caller: Identity) -> bool:
-        """Whether that command has made this launch. A record of format 1 is found only by its own command."""
+        """Whether the command `caller` has made this launch. In format 1, the file's name has proved that already."""
         if self.record.caller is None:
             return True
         changed = caller.hidden(self.folder.job).compare(self.record.caller)
@@ -60,6 +64,7 @@ class EarlierLaunch:
 
     def obstacle(self) -> str:
         """Return why the results of this finished launch cannot stand for another, or "" if they can."""
+        # A run directory with files of another user is not trusted.
         if why := why_foreign(self.folder.root):
             return why
 
@@ -71,6 +76,7 @@ class EarlierLaunch:
         if replaced := next(self._replaced_checkpoints(), None):
             return f"{replaced} has been written since"
 
+        # The other nodes learn of a pass only through this directory. If they share it, each has a record here.
         nodes = len(last_attempt(read_verdict(self.folder))["nodes"])
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
         return "" if is_shared else "the nodes share no run directory"
@@ -102,13 +108,14 @@ def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunc
 
 
 def _written(folder: RunFolder) -> history.Files:
-    """Return the files that the script has saved, according to the run's ledger."""
+    """Return the files that the script has saved, from the ledger in which the ranks record each of its saves."""
     return history.replay(Ledger(folder.node(""), 0, 0).read())
 
 
 def saved_files(folder: RunFolder) -> list[str]:
     """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
     files = {str(path) for path in _written(folder)}
+    # This maps the training's files to their digests, and its output folder to the marker OUTPUT.
     recorded = sources.read(sources.locate(folder.root, 0))
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))

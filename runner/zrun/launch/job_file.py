@@ -6,6 +6,18 @@ training if it was launched with other arguments, or if an edit has replaced its
 Other arguments may be harmless, but only the script can tell. The launch starts a new run, which leaves the old one
 untouched. If Trainer or Lightning then begins the old run's training, a rank ends the new run, and the launch continues
 the old one (formats/other_runs.py).
+
+The new run is then said to have *given way* to the old one.
+
+`JobFile` is the launch. Its caller uses `choose`, prepares the chosen run, and then calls `record`. `JobFileRun` is one
+earlier run, and its `relation` is the result of the comparison. Typical cases are:
+
+    SAME      `zrun launch job.yaml` once more
+    CHANGED   the same command, after the learning rate was edited in job.yaml
+    OTHER     `zrun launch job.yaml -- --lr 0.2`, or job.yaml now names another script
+
+With `--on slurm`, the launch happens at least twice: first as the *submission*, which creates the run and calls sbatch,
+and then in each allocation. The `restarts` in a run's Slurm record is None until an allocation has begun the run.
 """
 
 import os
@@ -54,7 +66,7 @@ class JobFile:
         resume: The id given with `--resume`; empty without one, and None without the option.
         additions: What the command line and the shell add to the file.
         source: The file and its text, if a later allocation would otherwise read it again.
-        submission: That of the run which has given way to the one that is launched now.
+        submission: After a run has given way: how it was submitted to Slurm. The continued run inherits that.
         candidates: The runs to choose among, newest first, if they have been listed already.
 
     """
@@ -78,7 +90,7 @@ class JobFile:
         return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
 
     def choose(self) -> RunChoice:
-        """Raises UsageError if `--resume` cannot be honoured, or if the training's run is live."""
+        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if that run is live."""
         if self.slurm is not None and (folder := slurm_runs.find_submitted(self.runs_dir)):
             record = slurm_record.read(folder)
             has_begun = record is not None and record["restarts"] is not None
@@ -138,6 +150,8 @@ class JobFileRun(StoredRun):
             return None
         if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
             return None  # the only way to move a run from a cluster that cannot be asked from here
+        # A submission yields to any Slurm job that may still continue the run (`is_held`). Other launches use the
+        # narrower `is_reserved`, because a user's batch script may submit its successor before it ends.
         is_taken = standing.is_held if self.job_file.request().submits else standing.is_reserved
         return standing if is_taken else None
 
@@ -194,12 +208,14 @@ class JobFileRun(StoredRun):
             return False
         now = self.job_file.additions
 
+        # Compare only the added words. The record has digests, so `hidden` turns today's words into digests too.
         differences = (
             Identity("", now.identity.words).hidden(self.folder.job).compare(Identity("", before.identity.words))
         )
         if differences is None or differences.words:
             return True
 
+        # `passed` variables are set on the command line, and `referenced` ones are expanded in the job file.
         passed = self._changed_variables & (before.passed | now.passed)
         knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
@@ -236,6 +252,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def _sources(self) -> dict[str, str]:
+        """The digests of the code and settings that the run has read, by path. OUTPUT marks its output folder."""
         return sources.read(sources.locate(self.folder.root, 0))
 
     @cached_property
@@ -258,6 +275,7 @@ class JobFileRun(StoredRun):
         """Whether an edit has taken away the name of the run's script, of a settings file or of its output."""
         before = self._spec
         spec = self.job_file.spec
+        # Leave out the words that the job file did not spell out, since no edit can have removed them.
         inserted = self._record.inserted if self._record else frozenset()
         written = [word for position, word in enumerate(before["run"]) if position not in inserted]
         old_values = _values([*written, *before["env"].values()])

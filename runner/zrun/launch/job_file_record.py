@@ -1,4 +1,9 @@
-"""job-file.json: what the last launch of a run has added to its job file. A sweep's members differ in that."""
+"""job-file.json: what the last launch of a run has added to its job file. A sweep's members differ in that.
+
+`zrun launch job.yaml -- --lr 0.1` and `zrun launch job.yaml -- --lr 0.2` use one file, but must not continue each
+other's runs. job_file.py compares these records to keep them apart. The additions are kept as an Identity, whose
+comparison ignores what changes by itself, such as a port.
+"""
 
 import time
 from collections.abc import Sequence

@@ -2,6 +2,10 @@
 
 A launch is recognized like a command (same_command.py), with two differences. Its identity includes the command above
 it. And it cannot have a run that another launch of this command has just used.
+
+For example, `zrun bash train.sh` is a command, and each torchrun line in train.sh is a launch. command_part.py calls
+`describe` for the launch's identity, and builds a LaunchCommand with it. `old_digest` and `_compare_old` serve only the
+runs of releases up to 0.4.0, whose launch records have *format 1*.
 """
 
 from collections.abc import Mapping
@@ -31,6 +35,7 @@ _OF_THE_SHELL: Final = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
 
 def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation:
     """Describe the launch that this process was started for. Its command began at `began`."""
+    # Choose the words that stand for the command in the launch's identity.
     if context.is_job_file:
         words = [context.job]
     elif "name" in context.options:
@@ -47,6 +52,7 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
 
 def changed_variables(context: CommandContext, variables: Mapping[str, str]) -> dict[str, str | None]:
     """Return the variables that the command or its launcher has set, and with None, those that it has unset."""
+    # `typed_variables` has the fingerprints of the variables that the command had from its start.
     names = {name for name, _ in env.fingerprints(variables).items() ^ context.typed_variables.items()} - _OF_THE_SHELL
     return {name: variables.get(name) for name in sorted(names) if not name.startswith("ZRUN_")}
 
@@ -85,7 +91,7 @@ class LaunchCommand(Command):
         return [self.see(folder) for folder in folders if folder.job not in self.used]
 
     def _twins(self) -> list[RunFolder]:
-        """Also count the runs of this command's earlier launches that cannot be told from this one."""
+        """Return the runs that cannot be told from this launch's, including those of the command's earlier launches."""
         used_runs = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
         same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited]
         return [*same, *super()._twins()]

@@ -2,6 +2,9 @@
 
 The first node recognizes a launch by command.json. A further node only finds the launches of its command, to follow the
 first node's decisions to pass them over.
+
+The record is launch-NODE.json. When the command ends, its exit status is written beside it, to launch-NODE.status.
+*Format 1* is the record of releases up to 0.4.0, which is only read.
 """
 
 from contextlib import suppress
@@ -24,11 +27,11 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         number: How many launches the command had made before. It identifies no launch.
-        caller: The command, hidden with the run's id. None in format 1.
-        variables: Those that the command and its launcher had set for the ranks. None stands for one that was unset.
-        withheld: The names of those that are left out, because they look like credentials.
+        caller: The command's identity, as digests salted with the run's id. None in format 1.
+        variables: The variables that the command and its launcher had set for the ranks, or with None, had unset.
+        withheld: The names of the variables that are left out, because they look like credentials.
         saved: The files that the launch has left, once it has succeeded.
-        results: Its other output files then; see `launch_output.describe_results`.
+        results: The size and a digest of each other file that its ranks had written by then.
         passes_seen: On a further node, how many of the first node's decisions to pass the launch over it has followed.
         words: In format 1, the launch's words.
         key: In format 1, what stood for those words in command.json.

@@ -1,6 +1,9 @@
 """Computes a plan with what this machine knows: its links, its memory and its user's past runs.
 
 A launch imports this only if the model's size is known.
+
+A *plan* estimates a job's memory and communication for each parallelism strategy. `Plan` holds its inputs, where
+`intra` and `inter` are the link speeds within and between nodes. `origins` tells the user where each input came from.
 """
 
 from pathlib import Path

@@ -1,4 +1,9 @@
-"""Ends a multi-node command early, on every node, if its nodes have no way to share a token."""
+"""Ends a multi-node command early, on every node, if its nodes have no way to share a token.
+
+The first node's coordinator admits only nodes that have its access token. They take it from ZRUN_TOKEN, or read it in a
+shared run directory. A node that has neither is *locked out*. It waits for `token_wait_s`, calls `report_locked_out`,
+and exits. The coordinator notes that request, and `JoinWatch` on the first node then stops the job.
+"""
 
 import time
 from contextlib import suppress

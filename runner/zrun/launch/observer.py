@@ -1,6 +1,9 @@
-"""Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one.
+"""Connects a launch with the command above it, as a torchrun line in train.sh is below `zrun bash train.sh`.
 
-The functions below tell a job that has trained from one that has only held a command and its launches.
+The code that starts a run calls a `RunObserver`, so that its caller learns which run was chosen.
+
+The second part has queries about stored runs. A command may itself run as a job, while each of its launches becomes
+another job. The queries tell whether the command's job has trained, or has left that to its launches.
 """
 
 from pathlib import Path
@@ -12,7 +15,7 @@ from zrun.core.states import JobState
 
 
 class RunObserver:
-    """Callbacks from a launch. This class only remembers the run; CommandPart extends it for a command's launches."""
+    """Callbacks from a launch. This class only remembers the run; command_part.py has the subclass that does more."""
 
     folder: RunFolder | None = None
     host: RunFolder | None = None
@@ -25,14 +28,22 @@ class RunObserver:
         self.folder = folder
 
     def is_passed_over(self) -> bool:
-        """Called repeatedly on a further node, until the first node's job is live."""
+        """Whether the first node has skipped this launch, because an earlier run has finished it.
+
+        Every other node asks repeatedly while it waits for the first node's job. On True, it exits with success.
+        """
         return False
+
+
+# Queries about a command's job
 
 
 def has_only_launched(folder: RunFolder) -> bool:
     """Whether a job's command has ended, and left all training to launches that were jobs of their own."""
+    # This file has the command's exit status, and is written only if the command has launched.
     if not (folder.root / OUTCOME_FILE).exists():
         return False
+    # `preserved` holds files of the script that zrun has kept from being lost.
     has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
     return not (has_stepped(folder) or has_files)
 

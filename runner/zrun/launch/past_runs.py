@@ -1,4 +1,8 @@
-"""Looks up what `choose_run` asks about earlier runs, in their directories."""
+"""Looks up what `choose_run` asks about earlier runs, in their directories.
+
+`choose_run` (choice.py) decides whether a launch continues an earlier run. StoredRun implements its protocol `PastRun`.
+Each property reads its files only when it is asked.
+"""
 
 from dataclasses import dataclass
 
@@ -35,6 +39,7 @@ class StoredRun:
 
     @property
     def standing(self) -> Standing | None:
+        """The state of another Slurm job that holds the run. Only a job file's launch looks that up."""
         return None
 
     @property
@@ -63,7 +68,10 @@ class StoredRun:
 
     @property
     def once_key(self) -> str:
+        """The key that `zrun launch --once KEY` has given the run, or ""."""
         return read_or_empty(self.folder.root / runs.ONCE_FILE).removesuffix("\n")
+
+    # The remaining properties compare the run with a launch. These defaults say that nothing is known to differ.
 
     @property
     def match(self) -> Match | None:

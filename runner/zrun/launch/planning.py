@@ -1,4 +1,9 @@
-"""Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: a job's settings and earlier runs."""
+"""Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: a job's settings and earlier runs.
+
+A *plan* estimates a job's memory and communication before it runs. `Plan` holds the inputs, from the job file's `plan`
+block. A ModelContext has the means to learn the model's size: an interpreter to build it in, and the checkpoints and
+measurements of earlier runs. `origins` maps each input that the user did not give to a phrase that says its source.
+"""
 
 import math
 from collections.abc import Iterator, Mapping

@@ -109,7 +109,11 @@ def resolve(host: str) -> list[str]:
 
 @contextmanager
 def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
-    """Name this node. Commands that share a machine are numbered, by an abstract socket held during the block."""
+    """Name this node. Commands that share a machine are numbered, by an abstract socket held during the block.
+
+    With `--node-rank 3`, the name is 3-HOST. Without node ranks, the first node is 0-HOST, and any other is HOST.
+    Further commands on the same machine are HOST-2, HOST-3 and so on.
+    """
     host = env.get("SLURMD_NODENAME") or socket.gethostname()
     if (rank := rendezvous.node_rank) is not None:
         digits = len(str(nodes - 1))  # so that the names sort by rank

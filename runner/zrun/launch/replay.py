@@ -22,7 +22,10 @@ from zrun.spec.job import JobSpec, spec_from_dict
 
 
 def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, *, debug: bool) -> int:
-    """Replay a batch and return 0 if the script succeeds. Raises UsageError for an invalid batch id."""
+    """Replay a batch and return 0 if the script succeeds. Raises UsageError for an invalid batch id.
+
+    `facts` describes the run's data order, and `skip` has the ids of the batches that the job has skipped.
+    """
     try:
         BatchId.parse(batch)
     except ValueError as error:

@@ -79,7 +79,11 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
     """Return the ordinals of the batches that these steps have used.
 
     An ordinal is a batch's position in the data. It runs ahead of the step by one for each batch that was skipped.
+
+    Say that step 100 was saved at ordinal 100, and batch 102 was skipped. Steps 103 and 104 have then used the batches
+    104 and 105.
     """
+    # A Session stores its position in the data as the cursor. Trainer and Lightning store it among their values.
     cursor = manifest.cursor
     position = manifest.values.get("progress", {}).get("run_state", {}).get("position")
     is_framework = not cursor and isinstance(position, dict) and "epoch" in position
@@ -90,6 +94,7 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
         )
 
     verdict = target.read_verdict()
+    # The batches that are skipped already: inherited with the checkpoint, after faults, and by `--skip-batches`.
     lists = (cursor.get("inherited"), verdict["quarantined"], verdict["skipped_on_request"])
     skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}
     if len(skipped) + len(steps) > MAX_SKIPPED:

@@ -9,6 +9,12 @@ are in `checkpoint.dir`.
 Only the script knows the arguments that it gives to Trainer or Lightning. So a run that continues *unasked*, without
 `--resume`, is marked. A rank that finds other arguments then *refuses* it, by failing the run before it restores
 anything. The command is then repeated, and starts a new run.
+
+Two commands are the same if their *identities* are: their settings, words and variables, apart from ports, temporary
+names and the like (identity/). A run stores the identity `hidden`, as digests. If the same command runs twice at once,
+its runs are marked as *twins*, because a repetition cannot say which of them it means.
+
+The caller uses `choose`, then `record` once the run's directory exists, and `was_refused` if the job has failed.
 """
 
 import fcntl
@@ -87,7 +93,7 @@ class Command:
         return Invocation.of(self.spec, env.snapshot(), time.time())
 
     def choose(self) -> RunChoice:
-        """Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
+        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
         earlier = self._runs()
         is_gone = self.resume and all(run.job != self.resume for run in earlier)
         if is_gone and (adopted := self._adopt(self.resume or "")):
@@ -182,6 +188,8 @@ class Command:
             return None
 
         record = command_record.read(directory / manifest.CONTROL)
+        # Without `--resume=JOB`, the record beside the checkpoints names the run. Its directory must be gone, and its
+        # command must be this one. A bare `--resume` allows other variables, and `--name` allows any difference.
         if not job:
             if record is None or record.folder.spec_json.exists():
                 return None
@@ -221,6 +229,7 @@ class CommandRun(StoredRun):
 
     @cached_property
     def match(self) -> Match | None:
+        """How the run's command differs from this one, or None if they have too little in common."""
         if (record := command_record.read(self.folder.root)) is None:
             has_same_arguments = read_spec(self.folder)["run"] == self.command.spec.run
             return Match(is_recorded=False) if has_same_arguments else None
@@ -245,7 +254,10 @@ class CommandRun(StoredRun):
         return tuple(now.text for now, before in pairs if now.hidden(record.folder.job).text == before.text)
 
     def _is_incidental(self, changed: Differences) -> bool:
-        """Whether only today's date differs, and variables that neither the job's code nor its settings mention."""
+        """Whether only today's date differs, and variables that neither the job's code nor its settings mention.
+
+        This applies only after a requeue by Slurm, which runs the same batch script again, perhaps on another day.
+        """
         slurm = self.command.slurm
         if slurm is None or not slurm.restarts or not self.command.invocation.dated.issuperset(changed.words):
             return False
@@ -276,12 +288,14 @@ class CommandRun(StoredRun):
 
     @property
     def refusal(self) -> str:
+        """Why a rank has refused to continue the run unasked, or "". The rank writes that into the run's mark."""
         with suppress(OSError):
             return read_plain(self.folder.unasked) if self.state == JobState.FAILED else ""
         return ""
 
     @property
     def edited(self) -> list[str]:
+        """The modules and settings files that have changed since the run read them, unless the identity covers them."""
         if "code" in self.command.spec.allow_changed:
             return []
         compared = self.command.invocation.written_files(Path(self.command.spec.workdir))
@@ -289,9 +303,11 @@ class CommandRun(StoredRun):
 
     @property
     def deleted(self) -> list[str]:
+        """The run's output folders that someone has deleted."""
         recorded = sources.read(sources.locate(self.folder.root, 0))
         outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
-        # A folder that zrun itself has moved aside was not deleted.
+        # A folder that zrun itself has moved aside was not deleted. The ledger, the record of the script's saves, lists
+        # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
         aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
         outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, aside))]
         return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
@@ -310,7 +326,8 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
     if run_job and elsewhere and (running := slurm_job.is_running(run_job)) is not None:
         return running  # also right where locks are not shared
 
-    # A file server keeps the lock of a failed machine for a while, but a live first node would have answered.
+    # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while. So
+    # outside Slurm, it is ignored for a started run on this command's port, whose first node would have answered.
     run_backend = backend.read(folder)
     has_started = run.state not in ("", JobState.PENDING)
     has_its_port = bool(command.port) and command.port in (run_backend.port, run_backend.referral_port)

@@ -24,7 +24,7 @@ class SignalQueue:
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         for number in self._numbers:
             self._before[number] = signal.signal(number, self._enqueue)
-            signal.siginterrupt(number, False)  # in a drill, even mkdir and rename can be interrupted
+            signal.siginterrupt(number, False)  # under `zrun drill`, even mkdir and rename can be interrupted
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

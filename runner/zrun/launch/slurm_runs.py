@@ -1,4 +1,16 @@
-"""Ties a run to the Slurm job around this launch, and finds what that job's submission or last allocation has left."""
+"""Ties a run to the Slurm job around this launch, and finds what that job's submission or last allocation has left.
+
+A run's SlurmRecord names its Slurm job. The record's `restarts` says which allocation has last *begun* the run:
+
+    zrun submits the job              None
+    the first allocation: `begin`     0
+    after a requeue: `begin`          1, which is Slurm's own count of restarts
+
+So a run is *left to* this allocation while that number is None or below Slurm's. If the user has submitted a batch
+script of their own, `begin` creates the record, and it has no `submission`.
+
+The second part keeps the job file's text, so that an edit does not change a job that Slurm requeues.
+"""
 
 import time
 from contextlib import suppress
@@ -85,6 +97,9 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
         submission=submission,
     )
     slurm_record.write(folder, record)
+
+
+# The job file across requeues
 
 
 def keep_job_file(folder: RunFolder, file: Path, text: str) -> None:

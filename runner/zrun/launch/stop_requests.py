@@ -49,6 +49,7 @@ def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_s
             sending = f"waiting for a save if one is due soon, {sending}"
         return f"preempting: {sending}, then {exiting}" if action == "preempt" else f"stopping: {sending}"
 
+    # Under Slurm, `killed_in_s` is the time until SIGKILL, which may come before the job's own grace period ends.
     left_s = min(grace_s, body.get("killed_in_s", grace_s))
     if not times.fits(left_s) or (left_s < grace_s and not times.save_s):
         doing = "preempting" if action == "preempt" else "stopping"

@@ -37,6 +37,7 @@ class RunCatalog:
         self.secrets: set[str] = set()
         """The credentials in the arguments of the runs that were read."""
         self._selected = selected
+        # `_version` is only a part of the cache's key, so that a run whose files have changed is opened again.
         self._open = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
 
     def find(self, job: str) -> Target:
@@ -78,7 +79,11 @@ class RunCatalog:
         return self._open(target.job, target.folder, _journal_version(target.folder))
 
     def page(self, target: Target) -> dict[str, Any]:
-        """Return the dashboard's data for a run."""
+        """Return the dashboard's data for a run.
+
+        A page has two parts: `now` is the current state, and `story` the job's history. An archive knows only the
+        journal, so its state is corrected for a run that was interrupted or belongs to Slurm.
+        """
         source = self.query(target, "/page", {})
         page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):

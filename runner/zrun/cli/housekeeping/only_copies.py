@@ -1,4 +1,9 @@
-"""Finds what a run directory may hold the only copy of, so that it is named before it is deleted."""
+"""Finds what a run directory may hold the only copy of, so that it is named before it is deleted.
+
+`zrun rm` warns of two things. The first is the newest training state of a job that has not succeeded: a checkpoint, or
+a finished *draft*, which is a snapshot on disk that awaits its commit. The second is the folder `preserved`, with files
+of the script that zrun has kept from being lost.
+"""
 
 import stat
 from collections.abc import Collection

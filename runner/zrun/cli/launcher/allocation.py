@@ -1,4 +1,11 @@
-"""Selects the supervisor's backend for a launch: this machine, a Slurm allocation or ssh hosts."""
+"""Selects the supervisor's backend for a launch: this machine, a Slurm allocation or ssh hosts.
+
+A Backend has the coordinator's address, and says how the agents are started. `select_backend` makes it for a launch,
+and `restore_backend` for `zrun resume`.
+
+The module begins with what else a launch inside a Slurm allocation needs. `fit_to_allocation` checks the job's size
+before the start, and `code_for_slurm` decides after the end whether the job is requeued.
+"""
 
 import shlex
 import socket
@@ -65,6 +72,7 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
     if job is None or last_fault["class"] != "hardware" or not last_fault["node"]:
         return
 
+    # Count the nodes that have failed since the job last made progress, in the attempt that reached the highest step.
     furthest = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
     blamed = {
         incident["node"]
@@ -92,6 +100,7 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
     stalled = 0
     for attempt in read_verdict(folder)["attempts"]:
         reached = attempt["last_step"] or 0
+        # If zrun sees no steps in a script, it cannot tell whether the attempt has stalled.
         has_no_steps = attempt["first_step"] == 0
         if reached > highest_step or has_no_steps:
             highest_step = max(highest_step, reached)
@@ -106,6 +115,9 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
         "more time than startup plus `preempt.grace`"
     )
     return Exit.TIMED_OUT
+
+
+# The backend
 
 
 def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
@@ -146,6 +158,7 @@ def restore_backend(folder: RunFolder) -> Backend:
     # Only a run under Slurm has `term_stops`.
     if not previous.term_stops:
         return previous
+    # A fixed port means that each node has joined with a command of its own.
     if previous.port:
         raise UsageError(f"srun started {folder.job} with a command on each node", repeat_command(folder.job, 2))
     if slurm_job.from_env() is None:

@@ -34,6 +34,7 @@ class _Prompt:
     """When the rank continued. It is infinite while the rank is in the debugger."""
 
     def receive(self, now: float) -> None:
+        """Read the rank's messages: `text` is output, `request` asks for a line, and `left` says that it continues."""
         for message in self.channel.receive():
             self.unshown += message.get("text", "")
             self.request = message.get("request", self.request)
@@ -87,7 +88,7 @@ class DebugConsole:
         if waiting and now - self._keepalive_at >= KEEPALIVE_S and self._in_foreground():
             self._keepalive_at = now
             for prompt in waiting:
-                prompt.channel.send()
+                prompt.channel.send()  # an empty message tells the rank that a terminal is still attached
 
         if self._current is None or now - self._current.left_at >= SWITCH_AFTER_S:
             self._current = waiting[0] if waiting else None

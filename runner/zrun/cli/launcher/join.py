@@ -5,6 +5,10 @@ back at another address, rewriting them keeps the agent alive, and with it the s
 
 `join` waits until the first node has a live job. `_serve` then starts this node's agent, and `_follow` shows the ranks'
 output, passes on signals and checks on the first node until that agent exits.
+
+Only the first node writes spec.json. So wherever this module looks for that file, it asks whether the folder is the
+first node's own run directory, on shared storage. With `spec.joins_tasks`, the nodes are the tasks of one srun. They
+print to one log, so only the first node announces the job.
 """
 
 import ipaddress
@@ -156,6 +160,7 @@ def _serve(
         SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *passed}) as signals,
         open_log(node_dir / "agent.log") as log,
     ):
+        # Through these files, the agent gets this node's settings, and reports the job's exit code.
         command = NodeCommand(Path(private))
         folders = (RunFolder(Path(private)), folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
@@ -181,6 +186,7 @@ def _serve(
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
+    # `code` is None if the agent has left without learning how the job ended.
     node_code = Exit.PREEMPTED if code is None and signal.SIGTERM in received else code
     if node_code is not None:
         state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
@@ -271,6 +277,7 @@ def _follow(
                     live_job.publish(*folders)
                     job = live_job
                     console.say(f"zrun: the first node is back, at {job.address}")
+            # Another job, or this job with a new journal, has taken the first node's place.
             if live_job != job:
                 if live_job.id == job.id:
                     command.mark_replaced()
@@ -282,6 +289,7 @@ def _follow(
 
 
 def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:
+    """Pass Slurm's warning of the time limit to the script. If it has no handler for the signal, preempt the job."""
     with suppress(ZrunError), Client(job.address, job.token) as client:  # Slurm warns the first task too
         task.update(decode_status(client.status(job.id)))
         request = task.request_for(number) or ("preempt", {})
@@ -356,7 +364,7 @@ def _find_job(
                 place = ", which is this machine itself" if ipaddress.ip_address(host).is_loopback else ""
                 tell(f"tried {urlsplit(address).netloc}{place}: {error.__cause__ or error}")
                 continue
-            address = client.address  # after a referral, if the port is the store's
+            address = client.address  # if torch's store needs this port, we were referred to another
 
         url = urlsplit(address)
         for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):

@@ -150,7 +150,15 @@ class Submitter:
         return next((run for run in candidates if _workload_of(run) == self.spec.placement.labels[WORKLOAD]), None)
 
     def start(self) -> tuple[RunFolder, bool]:
-        """Return the run, and whether it existed before."""
+        """Return the run, and whether it existed before.
+
+        The first case that applies decides:
+
+            this workload has a run, so pod 0 was replaced   keep it; submit or resume it if that is still needed
+            an earlier workload has run the same training    unless `fresh`, await its end, and resume it if it was
+                                                             preempted or has lost its pods
+            otherwise                                        submit a new run
+        """
         earlier = runs.find_runs(self.parent, self.spec.name)
         if (own_run := self._own_run(earlier)) is not None:
             state = self._state(own_run)

@@ -1,4 +1,15 @@
-"""Follows a run from outside its Slurm job, through the queue and across requeues. Exiting does not affect the job."""
+"""Follows a run from outside its Slurm job, through the queue and across requeues. Exiting does not affect the job.
+
+Once a second, the follower looks up the run's Standing, which combines its files with Slurm's view of its job:
+
+    is_held     the Slurm job may still continue the run, so following goes on
+    has_begun   an allocation of this job has started the run; until then, a verdict is that of an earlier job
+    phase       ACTIVE while an allocation has the unfinished run, and UNKNOWN if Slurm does not answer
+    run_state   the state in verdict.json
+    state       that state, corrected by what has happened in Slurm, such as a cancellation in the queue
+
+While the coordinator answers, a Viewer shows the job's output and verdict, as after a local launch.
+"""
 
 import time
 from collections.abc import Sequence
@@ -61,6 +72,7 @@ class SlurmFollower:
         """Return the run's exit code once its Slurm job will not continue it."""
         self._has_history = bool(read_verdict(self.folder)["attempts"])
         while True:
+            # A new run that turns out to repeat an unfinished training is dropped, and the older run continues.
             self.folder = slurm_queue.find_successor(self.folder) or self.folder
             standing = slurm_queue.look_up(self.folder)
             if standing is None:

@@ -32,7 +32,15 @@ _LOOPBACK: Final = "127.0.0.1"
 
 
 def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | None, spec: JobSpec) -> Torchrun:
-    """Return `base` with the values for these options. `meeting` is None on one node. Raises Wrong."""
+    """Return `base` with the values for these options. `meeting`, the rendezvous, is None on one node. Raises Wrong.
+
+    The ranks' MASTER_ADDR and MASTER_PORT are:
+
+        several nodes, a static rendezvous and a fixed size   as given; the job fails if the port is taken
+        several nodes otherwise                               chosen by zrun
+        one node, standalone or c10d                          this machine, and a free port
+        one node, static                                      as given; a taken port is replaced unless the job names it
+    """
     static = options.get("rdzv-backend", "static") == "static"
     has_port = bool(options.get("rdzv-endpoint")) or "master-port" in options
     standalone = "standalone" in options or (not meeting and static and not has_port and not _has_default_port())

@@ -1,4 +1,8 @@
-"""Retells the records of events.jsonl as what happened to the job, without the coordinator's internal records."""
+"""Retells the records of events.jsonl as what happened to the job, without the coordinator's internal records.
+
+A record is named by one of three keys: `event` for an input of the job's state machine, `decision` for its output, or
+`remark`. Events are hidden unless _WORDING has a sentence for them. Other records are shown unless they are _INTERNAL.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -59,6 +63,7 @@ class Story:
         return f"{name.replace('-', ' ')}  {format_fields(record)}".rstrip()
 
     def _tell_course(self, name: str, record: _Record) -> str:
+        """Return the line for a new incident or state. A state's line omits the cause that the incident's has given."""
         if name == "incident-opened":
             self._cause = record["headline"]
             if self._cause.startswith(DIFFERENT_PATHS):

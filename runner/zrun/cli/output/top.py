@@ -1,4 +1,9 @@
-"""Renders the `zrun top` screen from the dashboard's data."""
+"""Renders the `zrun top` screen from the dashboard's data.
+
+From top to bottom, the screen has the job's state and progress, its latest incidents, and its ranks. The data has two
+parts: `story` is the job's history, and `now` its current state. `now["ranks"]` has one byte per rank in `states`, the
+ranks' distribution over the nodes in `seats`, and the unhealthy ranks in `unwell`.
+"""
 
 from base64 import b64decode
 from collections import Counter

@@ -3,6 +3,19 @@
 A verdict is a title line and rows, each with a label such as `where`, `attempts` or `next`. `format_verdict` lists the
 sections in order. The *fatal* incident is the one that failed the job. `zrun status` and `zrun incidents` share the
 formats of attempts and incidents.
+
+The sections and their main labels are:
+
+    cause      where, at, stack, why, others   the evidence for the fatal incident
+    decision   decided                         why the job was not restarted
+    history    first, attempts, survived       earlier attempts and faults
+    warnings   skipped, bad loss, lost, risks  what may have affected the result; the findings follow
+    places     logs, evidence, saved, resume   where to look, and what is saved
+    advice     next                            the command that continues the job
+
+Three fields mark special incidents. With `suspicion`, it is a pause that looked like a hang, and no fault. With
+`paths`, the ranks took different paths through the script, so no single rank is to blame. With `growth`, a growing use
+of a resource is the likely cause. A job's `quarantined` entries are the batches and samples that it leaves out.
 """
 
 import os
@@ -60,6 +73,7 @@ def format_verdict(
     """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
     fatal = _find_fatal_incident(status)
     reason = status["reason"] or "no reason was given"
+    # A command that has chosen its own exit status has not crashed, so there is no evidence to show.
     if fatal is not None and own_status(status):
         ending = [
             *_format_warnings(status),
@@ -112,7 +126,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     failed = status["state"] == JobState.FAILED
     lines = []
     if faults and failed and (fatal is None or _signature(faults[0]) != _signature(fatal)):
-        first = faults[0]  # a retry may only trip over its remains
+        first = faults[0]  # the later faults may only be consequences of this one
         place = f"attempt {first['attempt']}" + (f", {first['where']}" if first["where"] else "")
         lines.append(_row("first", f"{place}: {_describe(first)}"))
     without_incidents: list[AttemptStatus] = [{**attempt, "cause": None} for attempt in status["attempts"]]

@@ -2,6 +2,8 @@
 
 A temporary settings file has another name each time, so reading.py compares what is in it. `without_ports` masks the
 ports in a text, which may differ too.
+
+`is_being_written` recognizes a file whose content is still changing, and so identifies nothing.
 """
 
 import hashlib

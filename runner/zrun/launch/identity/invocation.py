@@ -2,6 +2,10 @@
 
 The identity consists of its settings, its words and its variables. A launch includes the words of the command above it,
 its *caller*, so that equal launches of different commands stay apart.
+
+A later command continues a run if their identities agree. The *settings* must be exactly equal, and are kept as one
+digest. The *words* of the command line and the variables are kept one by one, as Values. The Reader (reading.py) marks
+the parts of each Value that may differ the next time, such as a port or the name of a temporary file.
 """
 
 from collections.abc import Mapping, Sequence
@@ -102,7 +106,12 @@ def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:
 
 
 def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:
-    """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task."""
+    """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task.
+
+    If `srun -n 4` runs a single-node job four times, each copy needs a run of its own, so the task's number counts. If
+    the four tasks are the nodes of one job, they share a run, and the number is left out.
+    """
     task = [variables.get(name) for name in _ARRAY_TASK]
+    # The job's nodes are only some of the step's tasks, so the step may hold other jobs too.
     is_part_of_step = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
     return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1 or is_part_of_step]]

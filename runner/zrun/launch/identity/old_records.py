@@ -2,6 +2,11 @@
 
 Those releases left out more variables, and knew of a temporary file only that it was new. What they have recorded must
 be equal. A word that they expected to change must be one that may change today.
+
+An old record has a `Word` for each argument, and a digest for each variable. Today's command comes as Values
+(values.py). A Value's `shape` is its `text` with placeholders for the parts that may change, as in `--port=<port>`. So
+`shape == text` means that nothing in it may change. `is_written` says that the command has written the file that the
+value names, and `is_place` that results may be stored under that name.
 """
 
 import hashlib
@@ -66,6 +71,7 @@ def changed_variables(
         left_out: The variables that were not recorded because their values looked new.
 
     """
+    # Begin with the recorded variables that still count towards an identity, and are no longer set.
     changed = counting(dict.fromkeys(recorded, "")).keys() - now.keys()
     for name, value in now.items():
         if name in left_out:

@@ -3,6 +3,15 @@
 A script may pass `--port 29617 --config /tmp/tmp.x8Qz` today, and other values tomorrow, for the same training. A
 Reader gives each value a *shape*, in which such parts are placeholders like `<port>` and `<temporary>`. For a temporary
 file, it adds a digest of the content. values.py compares shapes and contents.
+
+A value is a *place* if results may be stored under it, so that another text would lead to other results. For example:
+
+    value                                   shape             content          place
+    --lr=0.1                                unchanged         -                no
+    --port=29617                            --port=<port>     -                no
+    a settings file from `mktemp`           <temporary>       of the file      no
+    `out` in a folder from `mktemp -d`      <temporary>/out   of the folder    yes
+    a new name with the current time in it  the time masked   -                yes
 """
 
 import ipaddress
@@ -32,7 +41,6 @@ _TEMPORARY: Final = "<temporary>"
 _STAMPED_BEFORE_S: Final = 600.0
 """A caller may have read the clock this long before it gave the command."""
 _PREPARED_BEFORE_S: Final = 5.0
-"""And it may have made the folder with that name this long before."""
 """A caller may have made a folder with that time in its name this long before it gave the command."""
 
 
@@ -74,6 +82,7 @@ class Reader:
 
         With `by_command`, the command has chosen the value while it ran, so it may have written a file of that name.
         """
+        # In `--config=a.yaml`, only `a.yaml` can be a path. Without an `=`, `last` is the whole text.
         head, equals, last = _without_repeated_entries(text, name).rpartition("=")
         with suppress(OSError, ValueError):  # then it is no path
             if last and (file := self._as_file(last, by_command=by_command)) is not None:
@@ -83,6 +92,7 @@ class Reader:
         shape = self._without_ports(f"{name}={head}{equals}{'<machine>' if self._is_machine(last) else last}")
         shape = self._without_nodes(shape.removeprefix(f"{name}="))
         timeless = moments.mask_times(shape, self._earliest, self._latest)
+        # A recent time is masked in the name of an output. In the name of an input, it selects what is read.
         if timeless == shape or self._is_input(last):
             return Value(text, shape, is_place=bool(_NAMED_AFTER_NODE.search(shape)))
         return Value(text, timeless, is_place=True)
@@ -101,6 +111,7 @@ class Reader:
 
         path = path.resolve() if ".." in path.parts else path
         root = self._temporary_root(path)
+        # Without a `root`, the path is not temporary. Its content then counts only if the command has written it.
         if root is None and not by_command:
             return None
         if root is not None and not path.is_file():

@@ -1,4 +1,9 @@
-"""What identifies a command, and how two identities compare. Pure."""
+"""What identifies a command, and how two identities compare. Pure.
+
+A repeated command continues its earlier run, although some of its words change by themselves. `--port=29617` and
+`--port=29733` have different *texts*, but the same *shape*, `--port=<port>`, and so count as the same. Two temporary
+files count as the same if their contents are. reading.py makes the Values.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,8 @@
-"""Submits a job file's run to a standing coordinator, or resumes it there."""
+"""Submits a job file's run to a standing coordinator, or resumes it there.
+
+A *standing* coordinator is one that `zrun coordinator` runs for many jobs. `submit_run` asks it for the runs of the
+job's name, lets `choose_run` decide among them, and then submits a new run, resumes an old one, or only follows it.
+"""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -46,12 +50,13 @@ class ClusterRun(JobFileRun):
 def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> tuple[Target, bool]:
     """Return the run to follow, and whether it has had attempts before. Raises ZrunError.
 
-    See `LaunchRequest` for `attach` and `once`.
+    With `attach`, a live run is followed. With a key in `once`, a run that has finished under that key is not repeated.
     """
     spec = job_file.spec
     with connect(address, timeout_s=30.0) as client:
         statuses = [status for status in client.jobs() if status["name"] == spec.name]
         earlier = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in statuses]
+        # Leave out the runs that were dropped because they turned out to repeat another run's training.
         earlier = [run for run in earlier if not other_runs.read_match(run.folder)]
         request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once=once)
         choice = choose_run(request, earlier)
@@ -60,6 +65,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         if choice.warning:
             say(f"zrun: warning: {choice.warning}")
 
+        # A choice without a folder asks for a new run. One that is `done` has a run that needs no start.
         if choice.folder is None:
             folder = _create_run(job_file)
             job = _submit(client, spec, folder, fresh=job_file.fresh)

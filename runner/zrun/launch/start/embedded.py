@@ -1,4 +1,15 @@
-"""Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here."""
+"""Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here.
+
+`prepare_run` does the work, under the lock of the runs directory. The origin's RunChoice has one of four meanings:
+
+    `done`           nothing is to be started
+    no `folder`      create a new run
+    a `folder`       continue that run, through a resume request that its next coordinator reads
+    `is_submitted`   use the run for which zrun has submitted this Slurm job; it is new unless it has run before
+
+The caller then calls `PreparedRun.start`, and follows the job. If a job file's run fails, it calls `hand_over`. The
+Backend says how the agents are started, and the RunObserver connects a launch with the command above it.
+"""
 
 import shutil
 import time
@@ -160,6 +171,7 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
     record = slurm_record.read(folder)
     if record is None or record["submission"] is None:
         return {}
+    # Either no allocation has begun the run yet, or the last one has left its resume request unread.
     is_due = record["restarts"] is None or "step" in read_json(resume_path(folder))
     return record["submission"]["rollback"] if is_due else {}
 
@@ -203,7 +215,11 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
 
 
 def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
-    """If the failed run in `folder` has given way to an unfinished one, return the launch of that one."""
+    """If the failed run in `folder` has given way to an unfinished one, return the launch of that one.
+
+    A launch cannot always tell that it repeats an earlier run's training, and then starts a new run. A rank that
+    recognizes the training makes the new run *give way*: it notes the earlier run's id, and fails.
+    """
     job = other_runs.read_match(folder)
     if not job:
         return None
@@ -225,6 +241,7 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
 
+    # Clear the last launch's marks: that it resumed without `--resume`, that it gave way, and what it launched.
     folder.unasked.unlink(missing_ok=True)
     other_runs.forget_match(folder)
     folder.launches.unlink(missing_ok=True)

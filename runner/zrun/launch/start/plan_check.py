@@ -1,6 +1,9 @@
 """Plans a job at launch when its model is known, saves the plan and prints its warnings.
 
 The plan is advisory: failing to compute it never prevents a launch.
+
+A *plan* estimates the memory and communication of each parallelism strategy, with one row for each. Its inputs come
+from the job file's `plan` block, and `origins` says where zrun has found the others.
 """
 
 from dataclasses import replace

@@ -2,6 +2,10 @@
 
 The launch lock is held until the runs name their Slurm job. The allocation takes that lock too, and so finds its run
 (launch/slurm_runs.py). A run that continues keeps its spec.json and its verdict until then.
+
+A *task* here is a task of a job array. Each has a JobFile, whose `choose` returns a RunChoice: without a `folder` for a
+new run, with one for a run to continue, and `done` if Slurm has the run already. `submit` serves `zrun launch --on
+slurm`. It stores a Submission in each run, from which `resubmit` repeats the call of sbatch for `zrun resume`.
 """
 
 import shutil
@@ -44,7 +48,7 @@ class _Accepted:
             job=f"{self.id}_{task}" if task else self.id,
             cluster=self.cluster,
             origin=slurm_commands.origin_of(self.facts),
-            restarts=None,
+            restarts=None,  # no allocation has begun the run yet
             log="" if task else self.facts.get("StdOut", ""),
             submission=submission,
         )

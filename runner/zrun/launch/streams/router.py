@@ -2,6 +2,10 @@
 
 A rank writes invisible *markers* into its output, by which the logs know each line's step. A frame may end in the
 middle of one, so such an end is held back until the next frame.
+
+A *frame* is a chunk of bytes from one Source, which is one stream of one rank in one attempt. The console process calls
+`route` for each. The Layout has torchrun's logging options, by which a stream *passes through* unchanged, goes to a
+file, or is *teed*: written to a file, and to the console with a prefix on each line.
 """
 
 import codecs
@@ -44,7 +48,7 @@ class Router:
 
     def __init__(self, layout: Layout, *, merged: bool) -> None:
         self._layout = layout
-        self._merged = merged
+        self._merged = merged  # whether our stdout and stderr are the same file or terminal
         self._terminals = {stream for stream in NAMES if os.isatty(stream)}
         self._pending: dict[Source, _Pending] = {}
         self._files: dict[str, int] = {}
@@ -67,6 +71,7 @@ class Router:
         end = len(joined) - (partial_marker_length(joined) if data else 0)
         pending.marker = joined[end:]
 
+        # A message that zrun prints inside a rank must begin on a new line, even after an unfinished one.
         output, *messages = split_at_messages(joined[:end])
         self._emit(source, strip_marks(output)[0], final=not data)
         for message in messages:
@@ -124,6 +129,7 @@ class Router:
             self._write(self._layout.filtered_file_of(source), _encode(prefix, matching))
 
     def _write(self, target: int | str, data: bytes) -> None:
+        """Write to one of our own streams, given by its descriptor, or to a log file, given by its path."""
         if data and (target == STDERR or (self._merged and target in NAMES)):
             self._mid_line = not data.endswith(b"\n")
         try:

@@ -2,6 +2,10 @@
 
 A command that runs as a job has those two processes already, so its launches need not start more. core/ipc/guests.py
 has the protocol.
+
+The base class, Supervision, has the loop. It calls `collect_exits`, `start_child` for each service that is not running,
+and `wait`, until the job is final, and then `end`. The *viewer* is the main thread, which shows the job in the
+terminal.
 """
 
 import os
@@ -103,6 +107,7 @@ class GuestSupervisor(Supervision[Service]):
             log.write(f"{log_line('supervisor', 'info', text, {'pid': self.pid})}\n".encode())
 
     def start_child(self, child: Service) -> None:
+        """Ask the command's coordinator or agent to serve this run too, and pass it the log to write to."""
         with open_log(child.log) as log:
             try:
                 child.connection = child.connection or guests.connect(self._command, child.name)

@@ -2,6 +2,9 @@
 
 Run as `python -m zrun.launch.supervisor.main RUN_DIR`; holds RUN_DIR/supervisor.lock while it runs. If the supervisor
 dies, the coordinator and agent keep running, and start another (replacement.py).
+
+The inherited loop calls `collect_exits`, `start_child` for each child that is due, and `wait`, until the job is final.
+It then calls `end`. The *viewer* is the `zrun` command that has started the supervisor, and shows the job.
 """
 
 import os
@@ -93,14 +96,14 @@ class Supervisor(Supervision[Child]):
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
             signal.signal(number, lambda *_: None)
-            signal.siginterrupt(number, False)  # in a drill, even mkdir and rename can be interrupted
+            signal.siginterrupt(number, False)  # under `zrun drill`, even mkdir and rename can be interrupted
         signal.signal(signal.SIGTERM, lambda *_: self._on_term())
 
     def _on_term(self) -> None:
         if self._final():
-            self.hurry = True
+            self.hurry = True  # the loop then dismisses the coordinator, which would otherwise wait for the viewer
         elif self.preempt_due is None:
-            self.preempt_due = 0.0
+            self.preempt_due = 0.0  # due at once; `wait` sends the request
 
     def collect_exits(self, now: float) -> None:
         for pid, code in reap():
@@ -173,7 +176,7 @@ class Supervisor(Supervision[Child]):
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)
-            self._deletion.hurry()
+            self._deletion.hurry()  # check soon whether the run directory was deleted
 
     # --- shutdown
 
@@ -236,7 +239,8 @@ def main() -> int:
         return error.exit_code
 
     replaces = REPLACES in sys.argv
-    if (offer := descriptors.Offer.from_env()) is not None and not replaces:  # they were lost with the first one
+    # The command's extra descriptors, as in `3<data`, reach its rank through the supervisor. A replacement has none.
+    if (offer := descriptors.Offer.from_env()) is not None and not replaces:
         descriptors.serve(offer)
 
     run_dir = str(folder.root)

@@ -68,7 +68,7 @@ class SupervisorWatch:
     def _wait_for_end(self) -> None:
         state = read_supervisor(self._folder)
         supervisor = Proc(state["pid"], state["started"])
-        waker = Waker()
+        waker = Waker()  # continues a supervisor that a stray SIGSTOP has stopped
         since = time.monotonic()
         while is_alive(supervisor):
             waker.look([supervisor], time.monotonic())
@@ -77,6 +77,7 @@ class SupervisorWatch:
             self._tries = 0
 
     def _replace(self) -> None:
+        """Start a supervisor. After NEVER_CAME_UP short-lived ones, a coordinator without an agent exits instead."""
         if self._tries >= NEVER_CAME_UP and list(living_children(self._folder)) == ["coordinator"]:
             os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
             return

@@ -1,4 +1,9 @@
-"""The enclosing Slurm job, as its SLURM_* variables and scontrol describe it."""
+"""The enclosing Slurm job, as its SLURM_* variables and scontrol describe it.
+
+The functions identify the job, prepare srun for the agents, tell why a SIGTERM came and how much time is left, and end
+or requeue the job. `facts` are the fields of `scontrol show job`, which `describe` returns. They are empty if Slurm
+does not answer. A *step* here is Slurm's: the tasks of one call of srun.
+"""
 
 import math
 import os

@@ -51,17 +51,23 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
 
 
 def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> StartedSupervisor:
-    """Start the supervisor in a new session, unaffected by Ctrl-C or a closed terminal.
+    """Start the supervisor, normally as a process in a new session, unaffected by Ctrl-C or a closed terminal.
 
-    For one task of a multi-node srun, it preempts the job if the task dies. Slurm may not find it, or would kill it.
-    A launch on one node is served by the processes of `host` instead, the job that runs its command, if they can.
+    If this command is one task of a multi-node srun, the supervisor gets SIGTERM when the task dies, and preempts the
+    job. Otherwise Slurm might not find the supervisor, or would kill it.
+
+    `host` is the job that runs the command above this launch. If possible, the launch becomes its *guest*: it uses the
+    host's coordinator and agent, and its supervisor is only a thread of this process.
     """
     run_backend = backend.read(folder)
+    # The backend says how the agents are started. It has a fixed port only if other nodes join by themselves.
     ends_with_task = run_backend.port and slurm_job.step()
     old_address = read_address(folder)
     port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
     folder.coordinator.unlink(missing_ok=True)
 
+    # A guest must have the default backend, which is one local agent. Nor may it have an offer: descriptors of the
+    # command, as in `3<data`, that a supervisor process passes on to the rank.
     offer = Offer.from_env()
     may_be_guest = run_backend == backend.Backend(run_backend.host) and offer is None
     if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):

@@ -1,4 +1,10 @@
-"""Keeps a run's coordinator and agent running until the job is final, whether they are processes or services."""
+"""Keeps a run's coordinator and agent running until the job is final, whether they are processes or services.
+
+This is the supervisor's loop. In main.py, its two *children* are processes. In guest.py, they are *services*:
+connections to another job's coordinator and agent. The *viewer* is the `zrun` command that shows the job in a terminal.
+
+The helpers before `Supervision` handle the supervisor's files in the run directory.
+"""
 
 import contextlib
 import fcntl
@@ -169,7 +175,12 @@ class Supervision(ABC, Generic[C]):
         return over and not resume_path(self.folder).exists()
 
     def _died(self, child: C, code: int | None, now: float) -> None:
-        """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
+        """Record a child's exit and schedule its restart. Give up if it has died too often in a row.
+
+        A coordinator has *come up* once it has published its address, and an agent once it has lived for SHORT_S or
+        exited with 0. `restarts.streak` counts the child's short lives in a row. Behind srun or ssh, the agent has a
+        wrapper that restarts it, and that exits with GAVE_UP at its own limit.
+        """
         if child is self.coordinator:
             self._learn_port(child)
         elif now - child.born >= SHORT_S or code == 0:

@@ -34,6 +34,9 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     A save gets twice its measured time, because another may be in progress. Until one has been measured it gets
     `grace_s`, and is repeated nearer to the end if it proves quick. In a short allocation, it waits for half of the
     training time if it can, so that there is something to save.
+
+    For example, with steps of 5 s and a measured save of 60 s, the *lead* is 2 * 5 + 2 * 60 + 10 = 140 s. The save is
+    requested that long before the end, unless one was already requested within 1.5 leads of the end.
     """
     ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
     if status["state"] != "RUNNING" or not any(rank["can_save"] for rank in ranks):
@@ -66,7 +69,7 @@ class TimeLimitWatch:
         self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec["observe"] else math.inf
         self._end = time.monotonic() + slurm_job.first_seconds_left()
         self._asked_at: dict[int, float] = {}
-        """By attempt."""
+        """The monotonic time at which each attempt was last asked to save."""
 
     def look(self) -> None:
         """Ask for a save if it is time. If Slurm does not answer, the last known end holds."""

@@ -73,7 +73,10 @@ def export(source: StoragePath, target: Path, options: dict[str, Any], *, as_jso
 
 
 def _converter() -> tuple[list[str], dict[str, str] | None]:
-    """Return the command for zrun.convert, and its environment. Installed apart, zrun may have no torch of its own."""
+    """Return the command for zrun.convert, and its environment, or None to inherit ours.
+
+    If pipx or `uv tool` has installed zrun apart from torch, the converter runs with the user's active Python.
+    """
     if not is_installed_apart() or importlib.util.find_spec("torch"):
         return own_command("zrun.convert"), None
     from zrun.launch.planning import rank_env

@@ -1,4 +1,9 @@
-"""`zrun ckpt pin|unpin|prune`: checkpoint retention, using the same policy as the ranks."""
+"""`zrun ckpt pin|unpin|prune`: checkpoint retention, using the same policy as the ranks.
+
+`prune` deletes two kinds of thing. Each checkpoint gets a RetentionDecision, which has it as `found` and says whether
+to keep it. A *leftover* is what a failed save has left. It is deleted by age, unless it holds files that zrun has not
+written.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,6 +1,10 @@
 """`zrun batches`: shows the samples of a batch, or replays it.
 
 Does not import torch; `--replay` starts the job's own interpreter.
+
+A batch is known in one of two ways. The ranks may have *recorded* their samples, and `contents["ranks"]` then has each
+rank's share. Otherwise the samples are computed from the run's seed and data order. A *quarantined* batch is one that
+the job skips after it has caused faults.
 """
 
 import json
@@ -113,6 +117,7 @@ def _format_batch(contents: BatchContents) -> list[str]:
 def _replay(target: Target, batch: str, debug: bool) -> int:
     from zrun.launch.replay import replay_batch
 
+    # Such an id belongs to a batch that zrun has only observed, and cannot produce again.
     if names_content(batch):
         raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")
 

@@ -18,7 +18,7 @@ _POLLS_PER_STATUS = 10
 def debug(target: Target) -> int:
     """Show the prompts of the ranks of JOB that reach a breakpoint, until JOB ends. Ctrl-C detaches."""
     status = target.status()
-    if "slurm_job" in status:
+    if "slurm_job" in status:  # Slurm holds the run, and no coordinator answers for it
         raise UsageError(f"{target.job} has no ranks to debug", target.resume_hint())
     if status["state"] in FINAL or not status["live"]:
         raise UsageError(f"{target.job} is not live ({status['state']})", target.resume_hint())

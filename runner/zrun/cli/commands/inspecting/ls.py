@@ -1,4 +1,9 @@
-"""`zrun ls`: lists the jobs in the registry or at a coordinator."""
+"""`zrun ls`: lists the jobs in the registry or at a coordinator.
+
+The *registry* is this user's index of launched runs. Each job becomes a row (`_row`), which is filtered and then
+printed as JSON or in a table. A row's `state` is the last known one. Its `condition`, such as INTERRUPTED, is set if
+that may no longer hold, and the table then shows it instead. With `--nodes`, the command lists a coordinator's nodes.
+"""
 
 import re
 import sys
@@ -106,7 +111,8 @@ def _parse_states(text: str) -> set[str]:
 
 def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
     for entry in registry.known():
-        if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):  # which is listed in its place
+        # While a command's job has a launch running below it, only the launch is listed.
+        if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):
             try:
                 status = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:

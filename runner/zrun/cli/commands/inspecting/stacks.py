@@ -1,4 +1,8 @@
-"""`zrun stacks`: prints every rank's current stack trace, grouping identical ones."""
+"""`zrun stacks`: prints every rank's current stack trace, grouping identical ones.
+
+Normally the coordinator has the live ranks dump their stacks. While a fault is ending the attempt, the ranks may be
+gone, so the command shows the stacks that were taken for that incident.
+"""
 
 import time
 

@@ -149,7 +149,7 @@ def _resume_point(view: StatusView) -> list[str]:
     subject = "a fault now would make the job"
     if view["state"] in FINAL or view["condition"] == INTERRUPTED:
         subject = "the job would"
-    elif "slurm_job" in view:
+    elif "slurm_job" in view:  # Slurm holds the run, and no coordinator answers for it
         subject = "in its next allocation, the job would"
     elif not view["live"]:  # verdict.json knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
@@ -189,6 +189,7 @@ def _format_counters(view: StatusView) -> list[str]:
         parts.append(f"{view['goodput']:.0%} of the time in training")
     lines = [", ".join(parts)] if parts else []
 
+    # `spent` names the classes of fault that have used a part of their budget.
     spent = () if view["state"] in FINAL else restarts["spent"]
     if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:
         lines.append(f"restarts left: {', '.join(left)} (progress renews them)")

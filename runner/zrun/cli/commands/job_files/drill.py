@@ -1,4 +1,8 @@
-"""`zrun drill`: runs a job without and with injected faults and prints the comparison. See zrun.drill."""
+"""`zrun drill`: runs a job without and with injected faults and prints the comparison. See zrun.drill.
+
+A *drill* shows whether a job resumes exactly. Both runs must find the same files, so zrun *protects* them: it puts back
+what the script has changed after each run. This module builds the DrillRequest, and `Procedure` carries it out.
+"""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -104,6 +108,7 @@ def drill(
     )
 
     work = partial(_drill_and_report, request, asked_faults, as_json=as_json)
+    # The drill runs in a child process, its keeper, which can put the files back even if this command is killed.
     return protection.in_keeper(partial(report_errors, work))
 
 

@@ -2,6 +2,10 @@
 
 Such a line mixes the options of the drill, of `zrun` and of torchrun. `split` separates them before click sees them,
 and `read` turns the command into a DrillRequest.
+
+A *drill* runs a job without and with injected faults, and compares the results. In `zrun drill --steps 50
+--nproc-per-node 2 train.py`, the drill's own option is `--steps`, torchrun's is `--nproc-per-node`, and the program is
+train.py.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,11 @@
 A launcher, or a shell script that names one, runs as a child of this process (`run_launcher`). Any other command runs
 as the only rank of a job, which `finish_host` removes if it has done nothing but launch. Whatever runs the command is
 its *host*. The host and the launches communicate through a CommandFolder.
+
+In that folder, `relay` passes a signal to the running launches, and returns whether there are any. `end` asks the host
+to end the whole command with an exit code, which `ended` returns. The notes `records` have a file in each launch's run
+directory, and `trained` is set once a launch has finished and saved. `close_launches` stores the command's exit status
+beside those records, so that the next command knows whether to resume.
 """
 
 import os
@@ -113,6 +118,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
 
 def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[bytes]":
     """Start the command as a shell would. Raises UsageError."""
+    # zrun may have been called by its path, in a virtual environment that is not activated.
     if never_activated := [folder for folder in training_folders() if folder not in os.get_exec_path()]:
         variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *never_activated])
 
@@ -142,6 +148,7 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
 
     Returns its exit status if it has one, and the signal for its remaining processes.
     """
+    # This warns of processes that seem to train without zrun watching them.
     escapes = processes.Escapes(
         lambda text: console.say(f"zrun: warning: {text}", "yellow"), folder.context().fields["secrets"]
     )
@@ -178,6 +185,7 @@ def _is_in_foreground() -> bool:
 def leave_resume_to_launches(command: Command) -> Command:
     """Return the command without `--resume` if that can only mean its launches, and not the job that holds them."""
     spec = command.spec
+    # `resume` is an id for `--resume=JOB`, empty for a bare `--resume`, and None without the option.
     if command.resume:
         name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
         is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
@@ -197,5 +205,6 @@ def finish_host(folder: RunFolder | None, code: int) -> int:
     status = read_or_empty(folder.root / OUTCOME_FILE)
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)
+    # The command's own status normally counts. But it may say "preempted" where the job's code has the exact reason.
     is_ended_by_zrun = code in (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED) and status == str(int(Exit.PREEMPTED))
     return code if is_ended_by_zrun or not status.isdecimal() else int(status)

@@ -8,6 +8,10 @@
     otherwise                           `launch_embedded`: start a coordinator and agents for this job, and follow it
 
 The launch itself is in launch/start/, and the terminal output is in cli/launcher/follow.py.
+
+A JobInput is the file with the options that change it, and loads the JobSpec. A JobFile adds what is needed to choose
+between a new run and an earlier one. `launch_embedded` also serves commands without a job file, so its `origin` is a
+JobFile or a Command. A Backend says how the agents are started, and the Viewer shows the job until it ends.
 """
 
 import signal
@@ -68,7 +72,7 @@ class LaunchOptions:
     """Command prefix that starts an agent on every node, in shell syntax."""
     agent_zrun: str = ""
     backend: Backend | None = None
-    """Replaces the one that `on` selects."""
+    """Replaces the backend that `on` selects."""
     token: str = ""
     """The run's token, if other nodes already have it."""
     ranks: LocalRanks | None = None
@@ -159,6 +163,7 @@ def launch(
         raise UsageError("--fresh contradicts --resume", "keep one of the two")
 
     allocation = slurm_job.from_env()
+    # The batch script of `zrun resume` runs the run's stored job, and does not read the file.
     if allocation and resume and run_dir and (resumed := _find_resumed_job(run_dir)):
         options = LaunchOptions(on="slurm", agents=agents, agent_zrun=agent_zrun)
         return launch_embedded(resumed, JobFile(run_dir, resumed, allocation, resume=resume), options)
@@ -343,12 +348,15 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
     if run is None:
         return Exit.DONE
 
+    # With a fixed port, other nodes join by themselves. The watch stops the job if they do not come.
     join_watch = JoinWatch(run.spec, options.join_timeout_s) if backend.port else None
     code = _follow(run, origin, backend, join_watch, options)
+    # If a rank has found that this new run repeats an unfinished training, continue the older run instead.
     if code == Exit.FAILED and isinstance(origin, JobFile) and (successor := hand_over(origin, run.folder)):
         return launch_embedded(spec, successor, options)
 
     if read_state(run.folder) == JobState.SUCCEEDED:
+        # The record beside the checkpoints must not lead a later command to this finished run.
         command_record.withdraw(run.folder)
     if join_watch:
         join_watch.raise_if_locked_out()
@@ -386,7 +394,12 @@ def _follow(
 
 
 def _gives_way(origin: Origin, run: PreparedRun) -> bool:
-    """Whether another run tells the outcome: that of a launch below this job, or the next one of this command."""
+    """Whether to omit this run's verdict, because another run tells the outcome.
+
+    A job file's run gives way to an older run of the same training. A command's run gives way to its launches, if they
+    did all the training. It also gives way to a new run, if zrun has resumed it unasked and its ranks have refused
+    that.
+    """
     if isinstance(origin, JobFile):
         return bool(other_runs.read_match(run.folder))
     if run.spec.nodes_max > 1:

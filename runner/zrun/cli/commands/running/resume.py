@@ -2,6 +2,9 @@
 
 A job of a standing coordinator is resumed by a request to it. A run that zrun has submitted to Slurm is submitted
 again. Any other run gets a new supervisor on this machine.
+
+The Target is the job that the user has named. Its `coordinator` is set only for a standing one, which serves many jobs.
+`rollback` has the checked values of `--step` and `--skip-batches`, and is empty without them.
 """
 
 import shlex
@@ -88,7 +91,10 @@ def resume(
 
 
 def _find_submitted_job(target: Target, step: int | None) -> Target:
-    """Outside an allocation, a launch stands for the job above it, if that is what zrun has submitted to Slurm."""
+    """Return the job to resume, which is normally `target` itself.
+
+    If `target` is a launch below a job that zrun has submitted to Slurm, only that whole job can be submitted again.
+    """
     if target.folder is None or slurm_job.from_env() is not None:
         return target
     whole = slurm_queue.find_whole_job(target.folder)
@@ -121,7 +127,8 @@ def _more_steps_hint(folder: RunFolder, spec: StoredSpec) -> str:
     """Explain how to train a succeeded job for more steps."""
     directory = parse_location(spec["checkpoint"]["dir"], folder.root)
     hint = f"{'the same command' if spec['torchrun'] else '`zrun launch`'} starts a new run"
-    with suppress(OSError, ZrunError):  # those with the key `training` are of a framework, which ignores the field
+    with suppress(OSError, ZrunError):
+        # A fingerprint with `training` is of Trainer or Lightning, which ignore `checkpoint.resume`.
         if any(
             checkpoint.manifest and "training" not in checkpoint.manifest.fingerprint
             for checkpoint in scan(directory, tensors=False)
@@ -204,6 +211,7 @@ def _resume_embedded(
             hint = f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`"
         raise UsageError(f"{target.job} is live ({state})", hint)
 
+    # The run was last in a batch job, and this command is outside any allocation.
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow
 
@@ -225,7 +233,7 @@ def _resume_embedded(
 
     description = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")
     console.say(f"zrun: {target.job}: {description}")
-    if backend.port:
+    if backend.port:  # each node has joined at this port, with a command of its own
         console.say("zrun: waiting for the other nodes; run their original commands again")
     code = Viewer(
         target,

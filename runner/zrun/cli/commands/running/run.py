@@ -2,6 +2,14 @@
 
 launch/command_form.py chooses the `Form` in which the words are run. In this module, `pairs` are the options as typed,
 including repeated ones, `options` has the final value of each, and `program` is the rest of the line.
+
+The forms are:
+
+    RANKS      zrun train.py            zrun takes torchrun's place, and each rank runs the script
+    COMMAND    zrun python train.py     the command may train or launch, so it runs as the only rank of a job
+    LAUNCHER   zrun torchrun train.py   the command runs as a plain child, and only its launches become jobs
+
+The parsers raise `Wrong` for invalid input, which `run` turns into a UsageError.
 """
 
 import atexit
@@ -79,6 +87,7 @@ def run(ctx: click.Context) -> int:
             click.echo(ctx.get_help())
             return Exit.DONE
 
+        # Keep the command line, so that the verdict can say how to repeat it.
         if typed := torchrun_form.describe_typed(pairs, program, says_run=says_run):
             options[TYPED] = typed
         return _run_command(form, options, pairs, program)
@@ -95,6 +104,7 @@ def read_request(
 ) -> torchrun_form.Request:
     """Return the job for a parsed command line. Raises Wrong."""
     overrides = [value for name, value in pairs if name == "set"]
+    # The Translation collects the job's fields. A whole command runs once, with the programs on the user's PATH.
     command = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
     command.follows_path = command.once_per_node
     if form is not Form.LAUNCHER:
@@ -109,6 +119,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
     step = _read_step(options)
     if form is Form.COMMAND and "dry-run" not in options:
+        # The rank is no child of this process, but must inherit its open descriptors and ignored signals.
         descriptors.offer(program)
         in_front.pass_on_ignored_signals()
 
@@ -143,6 +154,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         code = torchrun_form.start(
             replace(request, spec=spec), in_front.leave_resume_to_launches(command), node, observer
         )
+    # `node` is None for a single-node job. If such a job has done nothing but launch, its run is removed.
     status = in_front.finish_host(observer.folder, code) if node is None else code
     if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()

@@ -60,6 +60,8 @@ PARSER: Final = replace(
     optional=("resume",),
     advice={**other_options.ADVICE, **torchrun.PARSER.advice},
 )
+# These options are no job fields. They are stored with the job, for its verdict and for the launches below it. zrun
+# adds the last two itself: the command line as it was typed, and the job that sends the notifications.
 _PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED, NOTIFYING_JOB)
 _LONGEST_TYPED: Final = 2000
 _TASK_WAIT_S: Final = 10
@@ -91,6 +93,9 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     """Return the job for these options. Raises Wrong.
 
     `command` collects the job's fields. It arrives with only what the caller knows apart from the options.
+
+    `given` stays as the user typed it. `options` is a copy, from which each group is removed if this function handles
+    it: the rendezvous, the values that ranks see, and the routing of their streams. The rest becomes job fields.
     """
     if program and program[0].endswith((".yaml", ".yml")):
         raise Wrong(f"{program[0]} is a job file, not a script", f"run it with `zrun launch {program[0]}`")
@@ -131,7 +136,8 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
 
     own = {name: value for name, value in given.items() if name in _PASSED_ON}
     values = torchrun_values.resolve(Torchrun(options=own), given, meeting, spec)
-    # An agent that gets one of these from the scheduler must not preempt the job first, with TERM.
+    # The signals of `--signals-to-handle` must reach the script as they are. If they were preemption signals too, an
+    # agent that gets one from the scheduler would send the script SIGTERM first.
     preempt = msgspec.structs.replace(
         spec.preempt, signals=[name for name in spec.preempt.signals if name not in values.signals]
     )
@@ -197,7 +203,10 @@ def claim_node(request: Request) -> Iterator[rendezvous.Node | None]:
 
 
 def start(request: Request, command: Command, node: rendezvous.Node | None, observer: RunObserver) -> int:
-    """Run the job, or this node's part of it, and return the exit code."""
+    """Run the job, or this node's part of it, and return the exit code.
+
+    `command` chooses between a new run and an earlier one, and `observer` is told the choice.
+    """
     spec = with_active_python(request.spec, env.snapshot())
     layout = request.layout
     if layout is not None:
@@ -219,6 +228,7 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
 def _start_node(
     spec: JobSpec, command: Command, meeting: rendezvous.Rendezvous, node: rendezvous.Node, options: LaunchOptions
 ) -> int:
+    """Run one node of a job with several. The first node starts the coordinator, and any other joins it."""
     token = token_from_env()
     if not token:
         refuse_isolated_pod(command.runs_dir, meeting.host)
