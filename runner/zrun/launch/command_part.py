@@ -4,8 +4,18 @@ A shell script may launch several trainings in turn. If it is preempted in the t
 must not train again, and the third must resume. The takeover process (cli/takeover.py) makes a CommandPart for each
 launch to decide that.
 
-The launches of one command share *notes* in its CommandFolder. `note(kind, value)` adds one, and returns those that
-were there before. A launch's *family* is the runs of its name, among which its own earlier runs are.
+A launch's *family* is all runs that have its name. Its own earlier runs are among them. *Twins* are runs whose launches
+cannot be told apart. The *host* is the job that runs the command, if the command runs as a job.
+
+Each launch is a separate process, so the launches of one command share lists of *notes* in its CommandFolder.
+`note(kind, value)` appends to a list, and returns the entries that were there before. The kinds are:
+
+    launches   an entry for each launch, to count them
+    names      each launch's script, to count the launches of the same script
+    records    the path of each launch's record, which lies in the run that it has used or passed over
+    dirs       the folders that launches have reserved below a shared `checkpoint.dir`
+    resumed    not empty once a launch has taken the run of `--resume=JOB`
+    trained    not empty once a launch has run and saved files, which may outdate the results of later launches
 """
 
 import math
@@ -46,7 +56,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
 _ONLY_ONCE: Final = ("fresh", "step", "skip-batches")
-"""These options go back. If zrun restarts the command, they would undo the work of its earlier attempt."""
+"""These options discard progress. If zrun restarts the command, they would undo the work of its earlier attempt."""
 
 
 class CommandPart(RunObserver):
@@ -99,7 +109,7 @@ class CommandPart(RunObserver):
             options = {name: value for name, value in context.options.items() if name not in _ONLY_ONCE}
             self._context = replace(context, options=options)
             self._command = replace(self._command, fresh=False)
-        self._asked = self._find_asked() if self.is_first else None
+        self._requested_run = self._find_requested_run() if self.is_first else None
         self.spec = self._place(self._command.spec, position)
 
     # The launch's name, and its earlier runs
@@ -123,9 +133,10 @@ class CommandPart(RunObserver):
     def _find_last(self) -> PastRun | None:
         """Return the newest run of this very launch, if possible one that has read today's settings files."""
         launches = {run.folder: earlier for run in self._command.own_runs() if (earlier := self._earlier(run.folder))}
+        # Only records of the old format 1 lack a caller. They told equal launches apart by their positions alone.
         launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
         if len({earlier.record.number for earlier in launches.values()}) > 1:
-            mark_twins(launches)  # format 1 told them apart by their positions
+            mark_twins(launches)
 
         own_runs = self._command.own_runs()
         return next((run for run in own_runs if not run.edited), own_runs[0] if own_runs else None)
@@ -134,9 +145,10 @@ class CommandPart(RunObserver):
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
         return self._last is not None and self.host is not None and self._last.job in read_launches(self.host)
 
-    def _find_asked(self) -> RunFolder | None:
+    def _find_requested_run(self) -> RunFolder | None:
         """Return the run that `--resume` gives to this launch, if any."""
         job = self._context.options.get("resume")
+        # `job` is None without the option, empty for a bare `--resume`, and an id for `--resume=JOB`.
         if job is None:
             return None
         if job:
@@ -147,7 +159,7 @@ class CommandPart(RunObserver):
         return last.folder
 
     def _find_only_similar(self) -> PastRun | None:
-        """Return the run with other variables, unless several have these arguments, as the members of a sweep do."""
+        """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
         family_runs = [self._command.see(folder) for folder in self._family]
         similar = [run for run in family_runs if run.match and not run.match.other_arguments]
         return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
@@ -171,9 +183,13 @@ class CommandPart(RunObserver):
         return None if is_taken else unused_runs[job]
 
     def _place(self, spec: JobSpec, position: int) -> JobSpec:
-        """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share."""
+        """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share.
+
+        With `checkpoint.dir: /ckpt`, two launches of train.py get /ckpt/train and /ckpt/train-2. A launch that has an
+        earlier run keeps that run's folder. A relative path lies inside each run's directory, and so is not shared.
+        """
         last = self._last
-        own_run = self._asked
+        own_run = self._requested_run
         if own_run is None and last and last.match and not last.match.has_twin:
             own_run = last.folder
         if own_run is None and self._command.named and self._family:
@@ -198,18 +214,18 @@ class CommandPart(RunObserver):
     def command(self) -> Command:
         """Return the command that chooses this launch's run."""
         command = replace(self._command, spec=self.spec)
-        if self._asked is None:
+        if self._requested_run is None:
             return command
         options = self._context.options
         step = int(options["step"]) if "step" in options else None
-        return replace(command, resume=self._asked.job, step=step, skip_batches=options.get("skip-batches"))
+        return replace(command, resume=self._requested_run.job, step=step, skip_batches=options.get("skip-batches"))
 
     # Passing over
 
     def pass_over(self) -> bool:
         """On the first node, decide whether an earlier run's results stand for this launch, and say so."""
         run = self._last
-        if run is None or run.state != JobState.SUCCEEDED or self._asked is not None:
+        if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
         last = self._earlier(run.folder)
         if last is None or not self._continues(last):

@@ -1,6 +1,10 @@
 """Works out what deleting a run frees and what it must spare, and deletes it.
 
 Only the run directory is touched. Links are never followed, and file systems mounted inside it are left alone.
+
+`zrun rm` and `zrun clean` call `find_obstacle`, `plan_removal` and `Removal.execute`, in that order. A checkpoint is
+spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zrun has not written. The *control folder*,
+`.zrun` beside the checkpoints, holds the pins and the frozen weights that checkpoints share.
 """
 
 import errno
@@ -38,7 +42,7 @@ class Removal:
         """Delete as much as possible, and return the errors. After one, the run stays listed for another try."""
         errors: list[str] = []
         for path in self.paths:
-            if errors and path in _identity(self.folder):
+            if errors and path in _identifying_files(self.folder):
                 continue
             try:
                 if path.is_dir() and not path.is_symlink():
@@ -60,6 +64,7 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
     if is_supervised(folder) or (not final and coordinator_responds(folder)):
         return "it is still running"
 
+    # `unfinished` overrides a Slurm job that may still continue the run, but not one for which the run is reserved.
     standing = slurm_queue.look_up(folder)
     if standing is not None and (standing.is_reserved or (standing.is_held and not unfinished)):
         return f"it is live ({standing.describe()})"
@@ -83,10 +88,10 @@ def plan_removal(folder: RunFolder) -> Removal:
     paths = list(_walk(folder.root, spared))
     staying = {parent for path in spared for parent in path.parents}
     if spared:
-        staying.update(_identity(folder))
+        staying.update(_identifying_files(folder))
 
     # These go last, so that commands still find a run whose deletion has failed.
-    last = (*_identity(folder), folder.root)
+    last = (*_identifying_files(folder), folder.root)
     paths = sorted((path for path in (*paths, folder.root) if path not in staying), key=lambda path: path in last)
 
     # Hard links count once.
@@ -94,7 +99,7 @@ def plan_removal(folder: RunFolder) -> Removal:
     return Removal(folder, paths, sum(sizes.values()), {path: why for path, why in spared.items() if why})
 
 
-def _identity(folder: RunFolder) -> tuple[Path, ...]:
+def _identifying_files(folder: RunFolder) -> tuple[Path, ...]:
     """The files by which commands still find the run and its checkpoints."""
     return folder.gitignore, folder.job_yaml, folder.verdict, folder.spec_json
 
@@ -110,7 +115,7 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
         if _is_pinned(entry, pinned):
             spared[entry] = "pinned"
         elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_spared(directory.parent, pinned):
-            spared[entry] = ""
+            spared[entry] = ""  # it stays, but without a reason it is not shown to the user
         elif entry.is_symlink() or not entry.is_dir():
             yield entry
         elif _is_mount_point(entry):

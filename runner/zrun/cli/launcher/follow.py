@@ -1,6 +1,12 @@
 """Follows a job in the terminal, turns signals into stop or preempt requests, and prints the verdict.
 
 The job does not depend on the viewer: killing it is equivalent to closing the terminal.
+
+The *viewer* is the `zrun` command while it shows a job. Its methods come in five groups: the loop, signals, polling,
+output and shutdown. The functions after the class interpret a status.
+
+A *suspicion* is an incident for a pause that may be a hang. An incident has `paths` if its cause is that the ranks took
+different paths through the script. A *guest* is a launch that uses the coordinator of the command above it.
 """
 
 import math
@@ -131,7 +137,7 @@ class Viewer:
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
-    _held: _Stage | None = None
+    _held_stage: _Stage | None = None
     """The stage that is not shown yet."""
     _doubt_since: float | None = None
     """Since when the job has been RECOVERING from a fault that may as well end it, or whose line is not known yet."""
@@ -278,7 +284,19 @@ class Viewer:
     # --- signals
 
     def _on_signal(self, number: int) -> int | None:
-        """Handle a signal. Return an exit code if the viewer should exit."""
+        """Handle a signal. Return an exit code if the viewer should exit.
+
+        The ordinary cases are:
+
+            signal              for the job's owner                     for any other viewer
+            SIGINT              stop the job; see `_on_interrupt`       exit
+            SIGHUP              exit, and leave the job running         exit
+            SIGTERM             preempt the job, or stop it (scancel)   exit
+            any other signal    preempt the job                         exit
+
+        Slurm announces its time limit with one of the WARNINGS, such as SIGUSR1. A script that is a task of srun gets
+        that signal, if it has a handler for it.
+        """
         if self.task is not None and number == signal.SIGTERM:
             self.task.pass_on_term()
         if self.task is not None and number in WARNINGS:
@@ -454,6 +472,7 @@ class Viewer:
 
     def _is_stop_known(self, status: StatusView) -> bool:
         """Whether this viewer has asked for the stop, or a launch below the job's command has announced it."""
+        # A reason with a second clause says more than that a stop was requested.
         has_news = "; " in status["reason"] or last_incident(status)["open"]
         if self._last_request is not None and not has_news:
             return True
@@ -464,7 +483,15 @@ class Viewer:
         return self._debugger is not None and self._debugger.active
 
     def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
-        """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once."""
+        """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once.
+
+        A recovery is shown like this:
+
+            the restart or the source line is still uncertain   nothing, for up to SLOW_STAGE_S
+            the cause is known                                  RECOVERING, with the cause
+            the ranks are ended, and started again              nothing, unless a stage lasts for SLOW_STAGE_S
+            the job trains again                                RUNNING, with where it has resumed
+        """
         state = status["state"]
         reason = status["reason"]
         began = now if self._doubt_since is None else self._doubt_since
@@ -476,7 +503,7 @@ class Viewer:
         previous_state, previous_reason = self._last_state
         self._last_state = (state, reason)
         if state != previous_state or reason != previous_reason:
-            self._held = None
+            self._held_stage = None
             if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
                 return  # the pause was never announced
 
@@ -485,17 +512,17 @@ class Viewer:
             is_waiting = _WAITING in rest
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if is_waiting else reason, age_s=now - began)
-                self._held = _Stage(began, state, rest) if is_waiting else None
+                self._held_stage = _Stage(began, state, rest) if is_waiting else None
             elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest:
                 self._print_state(state, rest)  # what the job waits for is news, however short the delay
             elif is_waiting or state == previous_state == JobState.RECOVERING or _starts_again(status):
-                self._held = _Stage(now, state, rest) if rest else None
+                self._held_stage = _Stage(now, state, rest) if rest else None
             elif rest or state != previous_state:
                 self._print_state(state, rest)
 
-        if self._held is not None and now - self._held.began >= SLOW_STAGE_S:
-            self._print_state(self._held.state, self._held.reason, age_s=now - self._held.began)
-            self._held = None
+        if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
+            self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
+            self._held_stage = None
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
         """A line that was held back for `age_s` has the time at which its stage began."""

@@ -13,37 +13,40 @@ from zrun.decisions.views.schema import JobStatus, ResumePointStatus
 
 _FIRST_STEPS: Final = 3
 _GROWTH: Final = 10
-"""The line is repeated when the time of a re-read has grown by this factor."""
+"""The line is repeated when the time for which a resume would read data again has grown by this factor."""
 _SETTLE_S: Final = 2.0
 """zrun needs a few steps to find a loop and to take its first snapshot, and the agent a moment to report that."""
 
 
 class ResumeNotice:
-    """Gives one line after the first steps, and another whenever the kind of the answer has changed.
+    """Gives one line after the first steps, and another whenever the kind of the resume point has changed.
 
-    A newer step is no change. Neither is the alternation of zrun's snapshots with a framework's checkpoints. "From
-    step 1" is held back until it has lasted, because it is true of every job for a moment. So is the wait for the
-    first mirror. The first mirror and the first checkpoint are changes, if they save the job from starting over.
+    A newer step is no change. Neither is the alternation of zrun's snapshots with a framework's checkpoints. The first
+    checkpoint and the first *mirror*, a snapshot's copy on another node, are changes if they save the job from starting
+    over.
+
+    Two things are true of every job for a moment: that it would start from step 1, and that it has no mirror yet. They
+    are shown only once they have lasted for _SETTLE_S.
     """
 
     def __init__(self) -> None:
         self._shown: tuple[object, ...] | None = None
-        self._held: tuple[object, ...] | None = None
-        self._held_since = 0.0
+        self._latest_kind: tuple[object, ...] | None = None
+        self._latest_kind_since = 0.0
         self._shown_reread_s = 0
 
     def update(self, status: JobStatus, now: float) -> str | None:
         """Return the line to print for this status, if one is due."""
         point = status["resume_point"]
         if point is None or point["obstacle"] == Obstacle.OBSERVED or not _has_trained(status):
-            self._held = None
+            self._latest_kind = None
             return None
 
         kind = _kind_of(point)
-        if kind != self._held:
-            self._held = kind
-            self._held_since = now
-        is_settling = _may_improve_soon(point) and now - self._held_since < _SETTLE_S
+        if kind != self._latest_kind:
+            self._latest_kind = kind
+            self._latest_kind_since = now
+        is_settling = _may_improve_soon(point) and now - self._latest_kind_since < _SETTLE_S
         reread_s = point.get("reread_s", 0)
         if (kind == self._shown and reread_s <= _GROWTH * self._shown_reread_s) or is_settling:
             return None
@@ -64,6 +67,7 @@ def describe_losses(point: ResumePointStatus) -> list[str]:
     allocation = point.get("after_allocation_loss")
     if allocation is None or allocation["step"] >= point["step"]:
         return []
+    # A single-node job has no separate answer for the loss of one node.
     if node is None:
         return [f"the loss of its node would make it {allocation['text']}"]
 

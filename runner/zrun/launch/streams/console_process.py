@@ -54,7 +54,7 @@ class ConsoleProcess:
         self._paused = False
         self._attached = False
         self._ending = False
-        self._orphaned = False
+        self._is_command_gone = False
 
     def run(self) -> int:
         writer = threading.Thread(target=self._write, name="writer", daemon=True)
@@ -82,12 +82,13 @@ class ConsoleProcess:
 
     def _is_abandoned(self) -> bool:
         """Whether the command, the shims and the job's process have all gone."""
-        if not self._orphaned or self._shims:
+        if not self._is_command_gone or self._shims:
             return False
         job = read_stat(self._job_pid) if self._job_pid else None
         return job is None or job.state == "Z"
 
     def _accept(self) -> None:
+        """Greet a shim with the kind of channel that each rank's streams need, and with our standard streams."""
         shim, _ = self._listener.accept()
         with contextlib.suppress(OSError):  # it has already gone
             if console.is_same_user(shim):
@@ -116,7 +117,7 @@ class ConsoleProcess:
     def _read_control(self) -> None:
         if not (data := _receive(self._control)):
             self._selector.unregister(self._control)
-            self._orphaned = True
+            self._is_command_gone = True
 
         *lines, self._requests = (self._requests + data).split(b"\n")
         for request in map(json.loads, lines):
