@@ -2,6 +2,8 @@
 
 Only a rank can tell the kind. So the agent passes it the entries of this table that the job sets, and the rank warns of
 those that do nothing. docs/reference/job-yaml.md shows the table, and a test compares it with the job's fields.
+
+For example, `checkpoint.memory_every` does nothing for a plain loop, of which zrun takes no snapshots.
 """
 
 from dataclasses import dataclass
@@ -21,7 +23,7 @@ class Script(Flag):
     UNWATCHED = auto()
     """zrun sees no step of it."""
     SEALED = auto()
-    """It uses ZrunCallback or Resumable, beside being one of the other kinds."""
+    """It also uses ZrunCallback or Resumable, with which zrun seeds its steps and seals its own checkpoints."""
     CAPTURED = auto()
     """It is a plain loop, and the job sets `checkpoint.capture_loop`."""
 
@@ -43,7 +45,7 @@ class Effect:
 
     on: Script
     reported_by: Script = Script(0)  # noqa: RUF009 - it is immutable
-    """The kinds that report by themselves that it has no effect."""
+    """The kinds that need no warning from here, because their integration gives its own."""
 
 
 ALWAYS: Final = Effect(~Script(0))

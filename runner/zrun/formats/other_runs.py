@@ -1,8 +1,12 @@
 """Keeps a new run from starting over on a training that an earlier run has not finished.
 
-The launch of a job file cannot always tell whether it is the same training, but a rank can. So the launch *offers* the
-unfinished runs that it has not resumed, in a file. A rank takes that list at its first training, and notes the run that
-*matches*, if any, in a second file. See launch/job_file.py.
+The launch of a job file cannot always tell whether it is the same training, but a rank can. They talk through two files
+in the new run's directory:
+
+1. The launch (launch/job_file.py) calls `offer` with the unfinished runs that it has not resumed.
+2. At its first training, a rank calls `take_offer`, and compares its training with those runs'.
+3. If one is the same, the rank calls `write_match`, and the new run ends: it *gives way* to the earlier run.
+4. `read_match` then tells which run that is.
 """
 
 import json

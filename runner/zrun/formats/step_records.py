@@ -1,6 +1,7 @@
 """The record of what a rank has measured in a step, its file, and the one comparison of two such records.
 
-The checks after a resume and `zrun drill` all use them. A file has JSON lines such as
+A step that a resume repeats should give the same values as before. The checks after a resume test that, and so does
+`zrun drill`, which runs a job with and without injected faults. A file has JSON lines such as
 
     {"step": 7, "parts": {"losses": {"loss": 0.25}, "generators": {"torch": 1842}}}
 
@@ -94,6 +95,7 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
         pairs = [ChangedValue(part, name, old[name], new[name]) for name in new if name in old]
 
         floor = _SMALL_LOSS if part is Part.LOSSES else 0.0
+        # Each answer is True (agrees), False (differs) or None (cannot tell).
         answers = [_agrees(pair.before, pair.now, tolerances.get(part), floor) for pair in pairs]
         comparison.changes += [pair for pair, agrees in zip(pairs, answers, strict=True) if agrees is False]
         if any(agrees is not None for agrees in answers):
@@ -110,6 +112,12 @@ def _agrees(before: Value, now: Value, tolerance: float | None, floor: float) ->
     """Return whether two values agree, or None if they cannot tell.
 
     The tolerance is relative, but a number below `floor` may differ by as much as `floor` itself could.
+
+    For lists of samples, with [3, 4] before:
+
+        [1, 2, 3, 4]    True: the resumed script has read and skipped 1 and 2
+        [3, 4, 5, 6]    None: 5 and 6 may have been trained on, or only prefetched
+        [7, 8]          False
     """
     if isinstance(before, list) and isinstance(now, list):
         if not (before and now):

@@ -2,6 +2,10 @@
 
 Every frame carries both, so a lost frame is harmless. The coordinator compares the stable bytes with the node's
 previous frame and can almost always skip decoding them. Field order is part of the protocol.
+
+The agent calls `split_report`. The coordinator calls `decode_report` if the stable part has changed. Otherwise it keeps
+the Beat packed until it needs `rows_in` (the status of a job's ranks) or `join` (the whole report). A Beat is not a
+rank's heartbeat block. Its fields are copies of those in report.py, which explains them.
 """
 
 from operator import attrgetter

@@ -2,6 +2,10 @@
 
 There are two kinds of news: data for the charts, and a *bad loss*, which is one that is not finite. A bad loss may pass
 or last, so later reports add its *course*.
+
+Say that the loss is NaN from step 50, and finite again at step 53. The node reports a BadLoss of step 50, whose course
+later becomes LossCourse(53, finite=True). If the loss then turns NaN for good after step 80, that is a second BadLoss,
+with `lasts_after=80`.
 """
 
 import math
@@ -46,7 +50,7 @@ class BadLoss(msgspec.Struct, frozen=True):
     name: str
     value: str
     lasts_after: int | None = None
-    """If the run has lasted, the step of the finite loss that the rank saw before it."""
+    """Set once the loss has stayed non-finite: the step of the last finite loss that the rank saw before."""
     course: LossCourse | None = None
     """None from agents up to 0.4.0."""
 
@@ -59,7 +63,7 @@ class LastLoss(msgspec.Struct, frozen=True):
     value: float
 
     def replaces(self, other: "LastLoss | None") -> bool:
-        """Within an attempt, the better name wins, then the later step, then a value that is not finite."""
+        """Within an attempt, `loss` beats names such as `val_loss`. Then the later step wins, then a bad value."""
         if other is None:
             return True
         if self.name != other.name:

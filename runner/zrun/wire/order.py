@@ -1,4 +1,15 @@
-"""Messages from the coordinator to an agent. An order is a desired state, resent until a report confirms it."""
+"""Messages from the coordinator to an agent. An order is a desired state, resent until a report confirms it.
+
+The parts of an order come first in this module, the innermost first:
+
+    Order                 all that one node should do
+      JobOrder            for each job
+        LaunchPlan        run this attempt, with these Peers
+        Ending            or end it in this way
+        CommonStep        the step at which all nodes stop or save
+
+The messages after `Order` are single requests and replies. `Down` lists all that can be sent.
+"""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -55,6 +66,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     committed: int | None = None
     """Step of the job's newest checkpoint. If set, an empty checkpoint directory must be the wrong one."""
     quarantined: list[str] = []
+    """The batches and samples that the ranks must avoid, because they have made earlier attempts fail."""
     skip_setup: bool = False
     devices: tuple[int, ...] | None = None
     """The local GPUs that the ranks may use; None means all."""
@@ -77,6 +89,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
 
     @property
     def uneven(self) -> bool:
+        """Whether the nodes have different numbers of ranks. Only then is `Peer.nproc` set."""
         return bool(self.peers and self.peers[0].nproc)
 
     def siblings(self) -> list[int]:

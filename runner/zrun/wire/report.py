@@ -1,6 +1,17 @@
 """Messages from an agent to the coordinator.
 
 A report carries the node's full state, never a delta, so lost, late or duplicated reports are harmless.
+
+An agent sends `Hello` once, and then a report about every second. Its parts come first in this module:
+
+    NodeReport
+      Vitals              the node's resources and health
+      JobReport           for each job: what its ranks are Doing, their failures, saves and resume
+
+The messages after `Hello` carry log lines and the replies to single requests. `Up` lists all that can be sent.
+
+A *mirror* is the copy that a node keeps of its neighbour's snapshots, so that they survive the loss of that neighbour.
+The *rows* are the ranks' packed status, and a *time account* says what a rank has spent its time on.
 """
 
 from enum import StrEnum
@@ -73,7 +84,7 @@ class ScriptSave(msgspec.Struct, frozen=True):
     resumable: bool = True
     """zrun knows how a restart makes the script load it."""
     how: str = ""
-    """That way, in words."""
+    """How a restart makes the script load it, in words for the user."""
     arguments: str = ""
     """What `restart.args` might be, if zrun knows no way."""
     lacks: str = ""
@@ -94,9 +105,9 @@ class Protection(msgspec.Struct, frozen=True):
     """What a restart of the running training could rely on, apart from its saves. Journals store it."""
 
     saver: str = ""
-    """zrun if it saves the training's state itself, program if it can have the program save, and otherwise empty."""
+    """Who saves: "zrun" itself, the "program" when zrun asks it to, or "" if zrun cannot cause a save."""
     loop: str = ""
-    """session, framework, plain or no-optimizer. A plain loop that cannot be captured is generator or spawned."""
+    """The kind of loop: session, framework, plain or no-optimizer; generator or spawned if it cannot be captured."""
     has_loaded: bool | None = None
     """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
     ranks: int = 0
@@ -243,7 +254,7 @@ class JobReport(msgspec.Struct, frozen=True):
     restore_s: float | None = None
     """The longest time that a local rank took to restore its state; None if it was not measured."""
     session: bool = False
-    """The script uses Session. The rows' flag of that name also covers a framework's loop."""
+    """The script itself uses Session."""
     unwatched: bool = False
     """A rank of `attempt` has left its work to child processes or to another program."""
     snapshot: MemoryCopy | None = None

@@ -1,4 +1,8 @@
-"""The data position that checkpoints and snapshots store."""
+"""The data position that checkpoints and snapshots store.
+
+A Session reads either zrun's own Loader, whose order follows from a seed, or the script's DataLoader. Each stores some
+keys of its own.
+"""
 
 from typing import Any, TypedDict
 
@@ -8,6 +12,7 @@ class DataLoaderFacts(TypedDict):
 
     fingerprint: str
     layout: list[int | None]
+    """The world size, the number of data-parallel replicas and the length, and sometimes the workers and batch size."""
     length: int | None
 
 
@@ -20,13 +25,15 @@ class DataCursor(TypedDict, total=False):
     """The epoch of the next batch."""
     job: str
     inherited: list[str]
-    """The batches that `job` skips because the run that it started from had quarantined them."""
+    """The batches that `job` skips because the run that it started from had found them to be bad data."""
     # Of a Loader:
     offset: int
+    """The position of the next sample in its epoch."""
     seed: int
     data: dict[str, Any]
-    """DataFacts."""
+    """The parameters that determine the order: a DataFacts of formats/batches/index.py."""
     # Of the script's own DataLoader:
     batch_index: int
+    """The position of the next batch in its epoch, from 0."""
     dataloader: DataLoaderFacts
     skip: list[str]

@@ -3,6 +3,9 @@
 The process that runs the command is its *host* (see core/ipc/command_folder.py). Each launch that zrun takes over
 becomes a job, which looks after its own processes. The host uses this module for all the others: it ends them when the
 command must stop, and warns if they train without being watched.
+
+While the command runs, the host calls `Escapes.look` for those warnings. At its end, the host waits for the remaining
+launches or calls `end_command`, and last calls `close_launches`.
 """
 
 import os
@@ -51,10 +54,10 @@ def is_launching() -> bool:
 
 
 def signal_command(number: int) -> list[Proc]:
-    """Send a signal to all processes below this one, callers first, and return them.
+    """Send a signal to the command's processes, parents first, and return them.
 
-    A shell that traps the signal would go on to its next line. It gets one that nobody traps, at which bash still runs
-    its EXIT trap.
+    A shell that traps the signal would go on to its next line. So shells get SIGVTALRM instead, which scripts do not
+    trap, and at which bash still runs its EXIT trap.
     """
     processes = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
     for proc in processes:
@@ -83,6 +86,9 @@ def close_launches(folder: CommandFolder, status: int) -> None:
     for record in folder.notes("records"):
         with suppress(OSError):  # the script may have deleted the run directory
             atomic_files.write_bytes(Path(record).with_suffix(".status"), str(int(status)).encode())
+
+
+# Warnings of processes that train unwatched
 
 
 class Escapes:
@@ -147,6 +153,8 @@ class Escapes:
         if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
 
+        # zrun watches a process that the script has started once it joins a process group. So give it time for that,
+        # and say nothing if the agent has already taken in such a group.
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):

@@ -53,7 +53,17 @@ class FailureKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """One rank's failure. `at` is the Unix time of the exception or exit, on the node's clock."""
+    """One rank's failure. `at` is the Unix time of the exception or exit, on the node's clock.
+
+    A negative `rank` means that the node itself has failed, as in its launch or setup. Only the first four fields are
+    always known. `step` is the step under way, and the other steps refine it:
+
+        situation                                 fields                       `headline` says
+        an exception in step 61                   step=61                      step 61
+        an exception after its update             after_step=61                after step 61
+        a CUDA error, which surfaces late         step=61, device_step=58      one of steps 59-61
+        a plain loop fails on its first batch     in_first_step                step 1
+    """
 
     rank: int
     node: str
@@ -96,7 +106,7 @@ class Failure:
     sample: str | None = None
     """The index of the sample that the dataset could not read."""
     failed_read: FailedRead | None = None
-    """What a quarantine needs to know about that sample, if it may be training data."""
+    """What zrun needs to *quarantine* that sample, so that later attempts avoid it. Only for training data."""
     held_bytes: dict[str, int] | None = None
     """The host memory that zrun held on the node just before the rank ended, by use."""
     boundary: int | None = None
@@ -108,7 +118,7 @@ class Failure:
     completed_step: int | None = None
     """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
     outage: str | None = None
-    """The `Outage` that the chain of exceptions shows."""
+    """What the script could not reach, if its exceptions show that: storage, server or timeout."""
     measurements: Measurements = field(default_factory=Measurements)
     step_data: str | None = None
     """Set if Trainer or Lightning raised in a step that zrun can skip: `samples 4, 5` or `batch 7 of the stream`."""

@@ -49,6 +49,7 @@ class GpuFigures:
     own: int | None = None
     """All that the process holds, according to the driver. In a container, torch cannot find that."""
     allowed: int | None = None
+    """The limit that the process has set itself, if any."""
 
     @property
     def needed(self) -> int:
@@ -94,7 +95,17 @@ def parse_figures(message: str) -> GpuFigures | None:
 
 
 def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
-    """Return the causes that the figures support. `steps` describes the earlier steps, if there were enough."""
+    """Return the causes that the figures support. `steps` describes the earlier steps, if there were enough.
+
+    `steps` has the memory in tensors between two steps (`resting`) and at the `peak`. The `early_` keys have the same
+    for the first steps. The causes, with examples for a GPU of 80 GiB:
+
+        GROWTH           the early peak was 50 GiB, and the resting memory has since grown by 10 of the other 30
+        LARGER_STEP      this step needs more than any earlier one
+        OTHER_PROCESS    other processes hold 8 GiB or more, and the request would fit without them
+        FRAGMENTATION    torch's cache holds 4 GiB or more, and the request would fit if that were in one piece
+        FRACTION         the GPU has room, but `set_per_process_memory_fraction` forbids its use
+    """
     capacity = min(figures.total, figures.allowed or figures.total)
     if steps is not None:
         room = capacity - figures.others - steps["early_peak"]

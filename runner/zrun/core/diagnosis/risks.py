@@ -39,9 +39,13 @@ DIFFERING_PART: Final = {
 
 
 def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool = False) -> str:
-    """Return what follows "resumed at step N", given whether each part has agreed with the save.
+    """Return what follows "resumed at step N", such as ", verified" or ", weights verified; ...".
 
-    `after_clean_stop`: a stop or a preemption has saved the last step, so there is none to compare the data of.
+    `checks` maps each of _PARTS to True if it agrees with the save, and to False if it differs. None or no entry means
+    that it was not checked. The key "state" is present only if some other state is known to be lost.
+
+    The data is checked by repeating a step. `after_clean_stop` means that a stop or a preemption has saved the very
+    last step, so that none is repeated.
     """
     if checks.get("weights") is False:
         return ", with different weights"

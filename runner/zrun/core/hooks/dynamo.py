@@ -10,6 +10,9 @@ Dynamo can meet a hook in two ways:
 Until `connect` has found torch, nothing can be compiled and these functions only pass calls on.
 
 `torch.compiler.disable` would be simpler, but it breaks the graph and imports Dynamo.
+
+The tools are `skipped` for a single frame, `hidden` for a callback of zrun's, and
+`wrap` and `observed` for a hook around a library's function.
 """
 
 import functools
@@ -25,7 +28,7 @@ Observer = Callable[..., Observation | None]
 
 
 class ErrorGuard(Protocol):
-    """Decides what becomes of an observer's exceptions. A rank's `Guard` is one."""
+    """Decides what becomes of an observer's exceptions. A rank's `Guard` warns once, and is then disabled."""
 
     disabled: bool
 
@@ -109,7 +112,10 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
 
 
 def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard) -> Callable[..., Any]:
-    """Like `wrap`, but it calls `original` itself, exactly once. See `Patches.observe`.
+    """Return a function that calls `original` exactly once, and lets `observer` look on.
+
+    The observer gets the call's arguments. A plain function runs before the call and returns None. A generator runs up
+    to `result, error = yield` before the call, and to its end afterwards.
 
     It is one function without `with` blocks, because it runs several times in each step.
     """

@@ -1,15 +1,23 @@
 """Calls listeners before and after the step of every optimizer, without adding a graph break to a compiled step.
 
-torch gets one hook for each side, which is never removed, so listeners come and go without a recompilation.
+torch gets one global hook for each side of a step, `_before_step` and `_after_step`. They are never removed, so
+listeners come and go without a recompilation. In eager code, a hook simply calls `notify`.
 
-A hook that Dynamo traces cannot call a listener. It stores the optimizer in a global variable instead, and Dynamo
-repeats that store each time the graph has run. The store frees the `_Trigger` that the variable held, whose finalizer
-calls the listeners and puts a new trigger in place. (An attribute would not do: Dynamo keeps its old value alive.) So
-in compiled code:
+Under torch.compile, Dynamo traces the hooks, and a call of a listener would break the graph. But Dynamo does repeat an
+assignment to a global variable each time the graph has run. So a compiled step goes like this:
+
+1. The global `_after` (or `_before`) holds the only reference to a `_Trigger`.
+2. The graph runs, and Dynamo then repeats the hook's `_after = optimizer`.
+3. That frees the trigger. (An attribute would not do: Dynamo keeps its old value alive.)
+4. The trigger's finalizer reads the optimizer from the global, puts a new trigger there, and calls the listeners.
+
+This has three consequences in compiled code:
 
 - Listeners run at the end of the graph, even those for the start of a step. See `is_late`.
 - Of several steps in one graph, they see the last.
-- A listener's exception, which a finalizer cannot raise, is raised by the next hook.
+- A listener's exception, which a finalizer cannot raise, waits in `_errors` for the next hook.
+
+`dynamo.skipped` keeps Dynamo from compiling a function by itself, and `dynamo.hidden` turns Dynamo off inside it.
 """
 
 from collections.abc import Callable
@@ -48,14 +56,18 @@ def listen(
 
 
 def divert(take: Callable[[str, object], object] | None) -> None:
-    """From now on, skip the listeners whenever `take(side, optimizer)` returns True. None ends that."""
+    """From now on, skip the listeners whenever `take(side, optimizer)` returns True. None ends that.
+
+    This is for the capture of a CUDA graph, in which a step is only recorded and updates nothing.
+    """
     _diversion[:] = [] if take is None else [take]
 
 
 def is_late(optimizer: object) -> bool:
     """Whether the listeners for the start of this optimizer's step may run after its update.
 
-    Most of torch's own optimizers end the graph before they update, in the decorator that this looks for.
+    Most of torch's own optimizers end the graph before they update, in their decorator `_use_grad`. So
+    this unwraps `step` in search of that decorator, and the listeners are late if it is not there.
     """
     if not _compiled:
         return False

@@ -1,5 +1,8 @@
 """Installs the hooks that the table declares. Nothing else in a rank changes an object of another library.
 
+The table (table.py) groups hooks into *features*, which are switched on or off as a whole. A hook's *target* is a
+dotted path from the feature's module. The feature `grad-scaler`, for example, has the target `GradScaler.step`.
+
 A feature begins with `acquire`, which looks up all its targets before anything is changed:
 
 - If the job turned the feature off, or a required hook, or a feature that it needs, the result is None.
@@ -8,7 +11,8 @@ A feature begins with `acquire`, which looks up all its targets before anything 
 - A target with other parameters than those in parameters.py counts as missing.
 
 The feature's code then attaches its functions through the returned `Patches`, which accepts only declared targets.
-A hook that only looks uses `observe`, and cannot harm the call. One that changes it uses `around`, and guards itself.
+A hook that only looks uses `observe`, and cannot harm the call. One that changes the call uses `around`, and must
+catch its own errors. Both are hidden from torch.compile by dynamo.py.
 """
 
 import importlib
@@ -35,6 +39,9 @@ _AuditListener = Callable[[str, tuple[Any, ...]], object]
 _audit_listeners: dict[str, list[_AuditListener]] = {}
 
 
+# Which features are on
+
+
 @dataclass
 class _Process:
     """This process's settings for hooks, and the features that it has switched off or warned of."""
@@ -46,6 +53,7 @@ class _Process:
 
 
 _process: list[_Process] = []
+"""Holds the one _Process, once `configure` has run."""
 
 
 def configure(disabled: Collection[str], warn: Callable[[str], None]) -> None:
@@ -64,7 +72,8 @@ def _inherited_names() -> list[str]:
     settings = env.get(env.SETTINGS)
     if settings or (folder := CommandFolder.from_env()) is None:
         return RankSettings.from_json(settings).disable_hooks
-    # `all` promises restarts, and a command that is no job gets those only if its launches are taken over.
+    # This process is below a command such as `zrun bash train.sh`, and in no job yet. Even with all hooks disabled,
+    # the user expects restarts, so the hooks that take over a launch must stay on.
     return [name for name in folder.context().disable_hooks if name not in (ALL, Layer.WATCH)]
 
 
@@ -107,6 +116,7 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
     feature = FEATURES[name]
     disabled = _current().disabled
     if not is_on(name):
+        # A feature without an installer is acquired on demand, as by a Session, so its absence deserves a warning.
         if feature.installer is None and is_disabled(feature, disabled):  # the script has asked for it
             switch_off(name, "of disable_hooks")
         return None
@@ -130,6 +140,9 @@ def require(name: str) -> "Patches":
         hint = "remove it from disable_hooks, or use a supported version of torch"
         raise UsageError(f"the hook feature {name} is off, so {FEATURES[name].without}", hint)
     return acquired
+
+
+# Looking up targets
 
 
 def _describe_missing(module: ModuleType, feature: Feature, hooks: list[Hook]) -> str:
@@ -174,6 +187,9 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False
     return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
+
+
+# Attaching hooks
 
 
 class _WatchedMethod:

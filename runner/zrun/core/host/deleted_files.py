@@ -18,10 +18,14 @@ _BACKOFF: Final = 0.25
 
 
 class DeletionWatch:
-    """Reports a path once it was missing at two checks in a row.
+    """Tells its owner when to create a deleted path again. The owner calls `is_deleted` in its loop.
 
-    Creating it sooner could make the script's own `rmtree` fail, or the `mkdir` that follows. Scripts clear folders
-    when they start or end, and a file server must not be polled, so checks of shared storage become rare in between.
+    A path is reported once it was missing at two checks in a row. Creating it sooner could make the script's own
+    `rmtree` fail, or the `mkdir` that follows.
+
+    A local disk is checked every CHECK_S. A file server must not be polled like that, so its checks slow down: to every
+    15 s after a minute, and every 5 minutes after 20. Scripts clear folders when they start or end, so `hurry` resets
+    that pace.
     """
 
     def __init__(self, folder: Path) -> None:

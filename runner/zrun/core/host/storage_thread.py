@@ -28,6 +28,12 @@ class StorageThread:
     With healthy storage a call is therefore synchronous, errors included. Once a call has run for STALL_S, the storage
     counts as stalled, and nobody waits until that call returns: a stall delays the caller once, by at most STALL_S.
     Use it from one thread.
+
+    The three ways to submit work differ in a stall:
+
+        start    never waits, and returns a future
+        post     waits while the storage answers; in a stall, the work stays queued, which suits writes
+        call     waits likewise, and returns the result; in a stall it raises, which suits reads
     """
 
     def __init__(self) -> None:

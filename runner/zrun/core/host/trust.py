@@ -7,6 +7,15 @@ safe count as well:
 - In a user namespace, root's folders have no owner that the namespace knows.
 - With umask 002, folders are writable by a group that has only this user in it.
 - Whoever may change the home directory can already run code as this user.
+
+There are four checks, for different kinds of places:
+
+    why_untrusted      a path and all folders on the way to it, as for a cached library
+    why_not_private    one folder that nobody else may even read, such as a temporary one
+    why_foreign        only the owners of a folder and its entries, in the user's project
+    open_own           only the owner of one file
+
+`cache_folder` and `make_temporary_folder` use them to choose places for zrun's own files.
 """
 
 import grp
@@ -38,7 +47,7 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
     Args:
         path: A file or folder.
         exported: The name goes into the environment, from which programs load it without any check, also after the
-            job and on other nodes. It may be free there, so it must not be below a shared folder such as /tmp.
+            job and on other nodes. Anyone could create it there, if it were below a shared folder such as /tmp.
         missing_ok: Judge only the part of the path that exists.
 
     """
@@ -65,6 +74,7 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
                 continue
             return f"{place}: {error.strerror}"
 
+        # The home directory and the folders above it may have any owner, and be writable by their group.
         leads_home = not is_target and place in homes
         has_excused_owner = leads_home or (not is_target and _is_unmapped(status.st_uid))
         if not has_excused_owner and not _is_own(place, status):

@@ -2,6 +2,13 @@
 
 The *host* is the process that runs the command: `zrun` itself, or a job's rank. It creates the folder, and names it in
 ZRUN_COMMAND_DIR. A process that reaches a launcher starts a *takeover process*, which runs that launch as a job.
+
+For `zrun bash train.sh`, with a torchrun line in the script, the processes are:
+
+    zrun                        the host, which writes the CommandContext
+      bash train.sh             the command
+        torchrun ...            describes what it would have started as a Launch, and waits
+          takeover process      runs the Launch as a job
 """
 
 import fcntl
@@ -50,7 +57,7 @@ class CommandContext:
         runs: The parent of the run directories.
         python: The interpreter that has zrun's command line.
         own_variables: The variables that zrun's own processes need. None stands for an unset one.
-        typed_variables: The fingerprints of the variables that the command had from its start.
+        typed_variables: A checksum of each variable that the command had from its start.
         fields: The job fields that each launch inherits, as in spec.json.
         options: zrun's options that are not job fields, such as `fresh`, by name.
         job: The job whose rank is the host, if any.
@@ -185,7 +192,10 @@ class CommandFolder:
         return (self.path / "context.json").stat().st_mtime
 
     def note(self, kind: str, value: str = "") -> list[str]:
-        """Append a value to a list, and return the earlier ones."""
+        """Append a value to the list `kind`, and return the earlier values.
+
+        Launches coordinate in this way. For example, `len(note("launches"))` gives each launch its number.
+        """
         with self._locked():
             earlier = self.notes(kind)
             atomic_files.write_bytes(self.path / f"{kind}.notes", json.dumps([*earlier, value]).encode())
@@ -198,7 +208,7 @@ class CommandFolder:
         return (self.path / "launches.notes").exists()
 
     def expect_dispatch(self, arguments: list[str]) -> None:
-        """Announce a Python process that a tool starts in place of a launcher."""
+        """Announce that the Python process with these arguments is to run as a job, although it is no launcher."""
         (self.path / "dispatched").write_text(_digest(arguments))
 
     def take_dispatch(self, arguments: list[str]) -> bool:

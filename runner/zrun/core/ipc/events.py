@@ -4,6 +4,13 @@ Each event is one write(2) with O_APPEND, so it is atomic and survives the rank.
 datagram socket. A lost datagram only delays the read by 100 ms.
 
 A datagram alone would be lost if the agent were dead, and a pipe could block or kill the rank.
+
+This module lists the kinds of events, then the types of their keys, and ends with the writer and the reader. A line
+looks like this:
+
+    {"kind": "stopped-at", "at": 1767225600.0, "step": 120, "saved": true}
+
+An *added rank* is a process that the script itself has started, as with `mp.spawn`, and that zrun takes in as a rank.
 """
 
 import json
@@ -37,11 +44,11 @@ class RankEventKind(StrEnum):
     LEFT_GROUP = "left-group"
     """The process has destroyed that group."""
     CHILD_EXITED = "child-exited"
-    """pid, exit_code (negative for a signal): its parent has reaped such a rank."""
+    """pid, exit_code (negative for a signal): its parent has reaped an added rank."""
     SIGNAL_SENT = "signal-sent"
-    """pid (0 for several processes), name, sender: a process of the script is about to signal such a rank."""
+    """pid (0 for several processes), name, sender: a process of the script is about to signal an added rank."""
     COMMAND_STARTED = "command-started"
-    """waits (bool, for its end): a process of the script, other than such a rank, is starting a command."""
+    """waits (bool, for its end): a process of the script, other than an added rank, is starting a command."""
     SESSION = "session"
     """resumed_step (0 if none), tier, checkpoint (path or null), total_steps (int or null), and skipped, a list of
     {path, reason} for skipped checkpoints. seconds is the duration of the restore, if it was measured.
@@ -73,7 +80,7 @@ class RankEventKind(StrEnum):
     SCRIPT_SAVED = "script-saved"
     """Written by rank 0: the fields of ScriptSave in wire/report.py, with `next_s` as seconds."""
     PROTECTION = "protection"
-    """Written by rank 0: the fields of Protection in wire/report.py."""
+    """Written by rank 0: who saves the training, and how well it would resume (Protection in wire/report.py)."""
     PRUNED = "pruned"
     """pruned: the steps of checkpoints that are being deleted without a save."""
     DISPOSABLE = "disposable"
@@ -81,7 +88,7 @@ class RankEventKind(StrEnum):
     SAVE_FAILED = "save-failed"
     """step, error, path, disk_full (bool)."""
     HOLDS = "holds"
-    """The rank takes snapshots from now on, and answers StopKind.HOLD."""
+    """The rank takes snapshots from now on. After a fault, the agent may ask it to finish one, and await HELD."""
     HELD = "held"
     """The rank has no snapshot under way, after a fault or at the end of its training."""
     STOPPED_AT = "stopped-at"
@@ -218,6 +225,9 @@ class RankEvent(RankEventFields, total=False):
     oom: bool
     full_disks: list[str]
     shortages: Any
+
+
+# The files that tell added ranks that they have been taken in
 
 
 def admission_path(spool_dir: Path, pid: int) -> Path:

@@ -3,6 +3,17 @@
 All ranks of a group must enter the same collectives in the same order, so comparing their positions shows who waits for
 whom in a hang. The agent derives the positions from the collectives in each heartbeat block, and reports them to the
 coordinator.
+
+A rank numbers its collectives twice. A CollectiveRecord's `sequence` counts those of all groups together, and its
+`group_sequence` those of one group. Only the latter is comparable across ranks, so it becomes the `sequence` of a
+GroupPosition. Say that a rank has started three asynchronous collectives, and only the last has finished:
+
+    sequence   group   group_sequence   finished
+    11         A       7                no
+    12         A       8                no
+    13         B       5                yes
+
+Its position in A is #8, with #7 as `oldest`. It is not `inside` #8, because it has got through a later collective.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,8 +36,12 @@ _DEVICE_LEAD: Final = 4
 class GroupPosition:
     """A rank's newest collective in one group.
 
-    `sequence` counts from 1, and `bytes` is the size of its first tensor argument. `inside` means that the rank has
-    left neither this collective nor a later one of another group.
+    `sequence` counts from 1, and `bytes` is the size of the first tensor argument. There are two variants:
+
+    - On the host (`positions_in`), it is the newest collective that the rank has called. The rank is `inside` it until
+      it, or any later collective, has finished. Only this variant uses `blocking` and `oldest`.
+    - On a device (`position_on_device`), it is the newest collective that the GPU has reached. Only this variant uses
+      `op_since` and `earlier_bytes`.
     """
 
     group: int
@@ -41,7 +56,7 @@ class GroupPosition:
     op_since: int = 0
     """On a device: all of the group's collectives from this sequence number on had the same `op`."""
     oldest: "GroupPosition | None" = None
-    """The group's oldest unfinished collective, unless that is this one and the rank is `inside`."""
+    """The group's oldest unfinished collective. None if there is none, or if it would just repeat this position."""
     earlier_bytes: tuple[int, ...] = ()
     """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
 
@@ -57,10 +72,14 @@ class GroupPosition:
         return self.oldest or self
 
     def pack(self) -> list[int]:
-        """Encode the position for the wire, as five numbers and an optional tail.
+        """Encode the position for the wire, as [group, sequence, op, bytes, inside] and a tail.
 
-        The fifth number is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. On a device, the
-        tail is `op_since` and any earlier sizes. On the host, it is the five numbers of `oldest`.
+        `inside` is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. The tails are:
+
+            on the host                        nothing
+            on the host, with `oldest`         the five numbers of `oldest`
+            on a device                        op_since
+            on a device, with earlier sizes    op_since, _SIZES_FOLLOW, *earlier_bytes
         """
         inside = 2 if self.inside and self.blocking else int(self.inside)
         numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside]
@@ -103,7 +122,9 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, inside, blocking)
 
         if not record.left_at and record.op not in POINT_TO_POINT:
+            # `inside` marks it as unfinished here, even if the rank has got through a later collective.
             oldest.setdefault(record.group, replace(position, inside=True))
+        # The two are equal if the rank is inside the group's only unfinished collective. Then `oldest` adds nothing.
         if record.group in oldest and oldest[record.group] != position:
             position = replace(position, oldest=oldest[record.group])
 
@@ -121,6 +142,9 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))
 
 
+# Naming collectives in a hang report
+
+
 def collective_key(group: int, sequence: int) -> str:
     return f"{group}:{sequence}"
 
@@ -128,7 +152,10 @@ def collective_key(group: int, sequence: int) -> str:
 def find_modules(
     positions: Iterable[GroupPosition], records: Iterable[CollectiveRecord], names: Mapping[int, str]
 ) -> dict[str, str]:
-    """Name the sharded modules of the collectives that a rank may be waiting in, by `collective_key`."""
+    """Return the FSDP module that each collective serves in which a rank may be waiting, by `collective_key`.
+
+    A record has only its module's number, which `names` translates.
+    """
     candidates = set()
     for position in positions:
         lead = _DEVICE_LEAD if position.on_device else 0

@@ -1,6 +1,11 @@
 """Lets a command's coordinator or agent serve the launches below that command, as its *guests*.
 
 A launch then needs no coordinator and agent of its own. This is the server's side of the protocol in guests.py.
+
+The *command* is a job such as `zrun python sweep.py`, whose script starts launchers. For each launch, a takeover
+process connects (`_accept`) and sends an *offer* with its run directory and environment (`_receive`). The server then
+acts as that launch's coordinator or agent (`_host`), and finally sends the exit code that such a process would have
+had.
 """
 
 import asyncio

@@ -6,6 +6,18 @@ it is never torn. Readers must tolerate seeing different fields from slightly di
 
 A record of several numbers has a *lock*, a counter that is odd while the record is being written. A reader discards
 what it has read if the counter was odd, or has changed meanwhile. The *ring* holds the rank's latest collectives.
+
+Most constants below are the offsets of fields. The block's regions begin at:
+
+       0    the header
+      64    the rank's phase, step, batch and memory
+     256    its newest collective (COLL_*)
+     320    its metrics and GPU memory
+    1024    the agent's requests; the rank only reads these
+    2048    the ring
+    6144    the GPU's progress through the collectives
+    7720    the *time account*: the seconds spent on data, other ranks, evaluations and saves
+    7936    unfinished collectives that the ring has lost
 """
 
 import struct
@@ -67,7 +79,7 @@ STATE_BYTES: Final = 232
 """How much of the job's state a save of the script may copy to this node."""
 MEETINGS_COMPLETED: Final = 240
 MEETING_CHANNEL: Final = 248
-"""For these two, see MeetingPosition (meetings.py)."""
+"""The number of meetings that the rank has completed, and the connection of the one that it is in, or 0."""
 
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
@@ -81,7 +93,7 @@ COLL_OP: Final = 300
 COLL_GROUP_SEQ: Final = 304
 """The newest collective's sequence number in its group, which is comparable across the group's ranks."""
 COLL_IN_BACKGROUND: Final = 312
-"""See MeetingPosition (meetings.py)."""
+"""1 if the newest collective runs on the host, for another thread than the training's."""
 
 METRICS_LOCK: Final = 320
 METRICS_LEN: Final = 324
@@ -106,7 +118,7 @@ MEMORY_WANTED: Final = 1104
 MEMORY_LIMITS: Final = 1112
 """One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
 MIRROR_BUSY_UNTIL: Final = 1136
-"""The time.monotonic() until which periodic snapshots wait for the node's mirror."""
+"""The time.monotonic() until which periodic snapshots wait, while the last one is copied to another node."""
 PROFILE_ASKED: Final = 1144
 """The current request for a profile (profiles.py), or 0."""
 ORDER_REASON_AT: Final = 1152
@@ -260,6 +272,7 @@ class RankMemory(IntEnum):
 
     SNAPSHOTS = 0
     STAGING = 1
+    """The buffers into which the ranks copy their state for a checkpoint."""
     CONSOLIDATED = 2
     """The room that the other limits leave for the state that a save of the script copies to this node."""
 

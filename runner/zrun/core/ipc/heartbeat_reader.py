@@ -1,6 +1,10 @@
 """The agent's side of a heartbeat block: reads the rank's status and writes the control block.
 
 It only accesses shared memory, so it works even if the rank holds the GIL, is stopped or has died.
+
+The *control block* is the part with the agent's request to stop or save. The *ring* has the rank's last 64 collectives.
+A record of several numbers has a *lock*, a counter that is odd during a write. What was read is valid only if the lock
+was even, and is still the same afterwards.
 """
 
 import mmap
@@ -33,15 +37,19 @@ class HeartbeatState:
     step: int
     completed: int
     progress: int
+    """Counts every sign of progress, such as a new step or phase."""
     progress_at: float
     phase_at: float
     step_s: float
     batch: BatchId | None
     total_steps: int
     ack_seq: int
+    """The number of the last request to stop or save that the rank has seen in time."""
     beat_at: float
+    """When the rank's watcher thread last got the GIL."""
     coll_seq: int
     coll_done: int
+    """The rank has entered `coll_seq` collectives, and has left all up to this number."""
     coll_entered_at: float
     coll_left_at: float
     coll_bytes: int
@@ -54,10 +62,11 @@ class HeartbeatState:
     staged_bytes: int = 0
     state_bytes: int = 0
     device_wait: float = 0.0
-    """See heartbeat.DEVICE_WAIT."""
+    """One plus the share of a step in which the GPU waits for other ranks; -1 if unknown, 0 for host collectives."""
     device: DeviceStatus | None = None
     gpu_memory: layout.GpuMemory | None = None
     account: Account | None = None
+    """The seconds that the rank has spent on data, other ranks, evaluations and saves."""
     loader: LoaderInfo | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
@@ -230,6 +239,8 @@ class HeartbeatReader:
                     module=module,
                 )
 
+    # Requests to the rank
+
     def request_flight_dump(self) -> None:
         """Ask the rank to dump torch's flight recorder."""
         layout.U64.pack_into(self._map, layout.FLIGHT_ASKED, self._u64(layout.FLIGHT_ASKED) + 1)
@@ -262,7 +273,10 @@ class HeartbeatReader:
         why: str = "",
         signal: int = 0,
     ) -> None:
-        """Overwrite the control block. The rank reads it at the start of its next step."""
+        """Overwrite the control block. The rank reads it at the start of its next step.
+
+        `sequence` numbers the requests. `step` is only a proposal until `confirmed` equals `sequence`.
+        """
         # An odd lock tells the rank that a write is under way.
         lock = self._u64(layout.ORDER_AT) | 1
         layout.U64.pack_into(self._map, layout.ORDER_AT, lock)

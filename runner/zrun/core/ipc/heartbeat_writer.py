@@ -1,6 +1,12 @@
 """The rank's side of a heartbeat block: writes its status (0.2 µs per store) and reads the control block.
 
 Forked children, such as DataLoader workers, must not write to it.
+
+The *control block* is the part that the agent writes, to ask for a stop or a save at a certain step. The rank reads it
+with `stop_request`, calls `acknowledge` if it has not passed that step, and later finds the request confirmed.
+
+A record of several numbers has a *lock*: a counter that is odd during a write, so that a reader can discard a torn
+record. The *ring* has the last 64 collectives, each in the slot of its number modulo 64.
 """
 
 import functools
@@ -68,6 +74,7 @@ class HeartbeatWriter:
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time = TimeKeeper(self._map, self.rank)
+        """Adds up how the rank spends its time: on data, other ranks, evaluations and saves."""
         self.module = 0
         """The number of the sharded module that the next collectives serve, or 0."""
         self.phase = self._read_phase()
@@ -104,6 +111,8 @@ class HeartbeatWriter:
         """Record that the watcher thread has acquired the GIL."""
         layout.F64.pack_into(self._map, layout.BEAT_AT, time.monotonic())
 
+    # The agent's requests for evidence and memory
+
     def flight_asked(self) -> int:
         """How often the agent has asked for torch's flight recorder."""
         return int(layout.U64.unpack_from(self._map, layout.FLIGHT_ASKED)[0])
@@ -124,9 +133,11 @@ class HeartbeatWriter:
         return bool(self._map[layout.MEMORY_WANTED + use])
 
     def mirror_wait_s(self) -> float:
-        """How long the agent wants the next periodic snapshot to wait for the node's mirror."""
+        """How long the agent wants the next periodic snapshot to wait for the last one's copy to another node."""
         until = float(layout.F64.unpack_from(self._map, layout.MIRROR_BUSY_UNTIL)[0])
         return max(0.0, until - time.monotonic())
+
+    # Memory and the device
 
     def put_staged_bytes(self, size: int) -> None:
         self._map[layout.STAGED_BYTES : layout.STAGED_BYTES + layout.U64.size] = layout.U64.pack(size)
@@ -141,6 +152,7 @@ class HeartbeatWriter:
 
     def put_device_wait(self, share: float | None) -> None:
         """Publish the share of a step in which the device waits for other ranks. None means that it is unknown."""
+        # Like the memory limits and the snapshot's step, it is stored plus one, so that 0 means "never written".
         stored = -1.0 if share is None else 1.0 + share
         self._map[layout.DEVICE_WAIT : layout.DEVICE_WAIT + layout.F64.size] = layout.F64.pack(stored)
         if share is None:
@@ -171,6 +183,8 @@ class HeartbeatWriter:
         """The recorder has failed, so the rank must not appear to stay in its last collective."""
         self.lower_flag(layout.Flag.RECORDER)
         layout.U64.pack_into(self._map, layout.COLL_DONE, layout.U64.unpack_from(self._map, layout.COLL_SEQ)[0])
+
+    # Phases, snapshots and steps
 
     def progressed(self) -> None:
         """Record progress, which resets the watchdog's timer."""
@@ -234,6 +248,8 @@ class HeartbeatWriter:
         epoch, ordinal, digest = layout.BATCH.unpack_from(self._map, layout.BATCH_AT)
         return str(BatchId(epoch, ordinal, digest)) if ordinal else None
 
+    # Meetings and collectives
+
     def enter_meeting(self, channel: int) -> None:
         """Record arrival at one of zrun's own exchanges. Arriving and leaving count as progress."""
         self._meeting_thread = threading.get_ident()
@@ -288,7 +304,10 @@ class HeartbeatWriter:
             self._map[start:end] = bytes(end - start)
 
     def leave_collective(self, sequence: int) -> None:
-        """Record the end of a collective."""
+        """Record the end of a collective.
+
+        Asynchronous collectives can end in any order. If 5 and 7 have ended and 6 has not, COLL_DONE is 5.
+        """
         now = time.monotonic()
         del self._unfinished[sequence]
         layout.F64.pack_into(self._map, layout.COLL_LEFT_AT, now)
@@ -318,6 +337,8 @@ class HeartbeatWriter:
         if sequence == layout.U64.unpack_from(self._map, layout.COLL_DONE)[0]:
             return None
         return f"{layout.OPS[self._map[layout.COLL_OP]]} #{sequence}"
+
+    # Metrics, and requests to stop or save
 
     def put_metrics(self, metrics: dict[str, Any]) -> None:
         """Publish the metrics as JSON. An update larger than 640 bytes is ignored."""

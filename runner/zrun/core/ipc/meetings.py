@@ -1,6 +1,9 @@
 """Tells the watchdog when a rank waits in a meeting: one of zrun's own exchanges among all ranks.
 
 These exchanges are not recorded as collectives, so a rank that waits in one would otherwise look stuck by itself.
+
+The rank's observer writes each entry and exit to the heartbeat block, where the agent reads it as a MeetingPosition. A
+*channel* is the number of the set of connections over which the ranks meet.
 """
 
 from collections.abc import Callable, Iterator

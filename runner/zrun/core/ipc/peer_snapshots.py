@@ -3,6 +3,12 @@
 Each side first sends a nonce. Messages are then JSON, with an HMAC over both nonces, the message's sequence number and
 its text. Snapshot data has no HMAC: the reader verifies it against digests that were computed with the snapshot and
 obtained separately.
+
+A rank needs this to resume from state that its own node does not hold. After HELLO and CALL, the requests are:
+
+    {"do": "list"}                           -> {"copies": [PeerSnapshot, ...], "writer": ...}
+    {"do": "size", "name"}                   -> {"bytes"}
+    {"do": "read", "name", "at", "bytes"}    -> {"bytes"}, followed by that much raw data
 """
 
 import contextlib
@@ -52,7 +58,7 @@ class PeerListing:
 
     copies: list[PeerSnapshot]
     writer: str = ""
-    """The id of the layout that its writer works on, or WRITER_STARTING. Empty if no writer is running."""
+    """Empty unless the peer is writing a snapshot to disk. Then WRITER_STARTING, or the id of its plan of files."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,9 @@ class RowFlag(IntFlag):
     ALIVE = 1
     IN_COLLECTIVE = 2
     STOPS_AT_STEP = 4
+    """The rank obeys requests to stop or save at the end of a step."""
     RECORDER = 8
+    """Its collectives are recorded."""
     FINISHED = 16
     """Ended by itself with code 0."""
     FAILED = 32

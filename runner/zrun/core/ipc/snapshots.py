@@ -5,6 +5,12 @@ same user open them through /proc.
 
 Each rank has two files, its *slots*. A slot holds the tensors, then a JSON header, and last the *seal*, which has the
 header's checksum. A slot without a valid seal is incomplete. A *mirror* is a copy of a slot on another node.
+
+A file's `kind` says which of a rank's files it is. For rank 3 and the kind `slot-a`, the names are:
+
+    file_name    zrun-memory-3-slot-a
+    its link     /memfd:zrun-memory-3-slot-a (deleted)
+    label        rank-3.slot-a
 """
 
 import fcntl
@@ -81,6 +87,10 @@ def free_unless_mapped(path: str) -> None:
     with suppress(OSError), Path(path).open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         file.truncate(0)
+
+
+# A slot's header and seal. A *replica* is another rank with an equal copy of a shard, as under DDP. *Frozen* tensors
+# are not trained, so a checkpoint may omit them and keep only their digests, or *content ids*.
 
 
 class FrozenNote(TypedDict):

@@ -1,4 +1,8 @@
-"""Keeps a rank's time account, and publishes it in the heartbeat block."""
+"""Keeps a rank's time account, and publishes it in the heartbeat block.
+
+The *account* explains why a job is slow. It has running totals of the seconds spent on each `Part`: waiting for data,
+waiting for other ranks, evaluating, saving and so on. Time that no part is *charged* with counts as computing.
+"""
 
 import mmap
 import time
@@ -22,11 +26,18 @@ class TimeKeeper:
     is left. An evaluation or a save also keeps its waits for data and for other ranks.
 
     The account is published at the end of each step, evaluation and save. Two readings thus differ by whole steps.
+
+    An example of nested spans, with the real time on the left:
+
+        0 s    outer = mark()         returns 0
+        1 s    inner = mark()         returns 1
+        3 s    charge(DATA, inner)    DATA gets 2 s, and the clock of the marks is back at 1
+        5 s    charge(ZRUN, outer)    ZRUN gets the other 3 s
     """
 
     def __init__(self, block: mmap.mmap, rank: int) -> None:
         self.sees = 0
-        """The SEES flags of time_account.py."""
+        """Flags for the waits that this rank can measure: for data (SEES_READS) and for other ranks (SEES_WAITS)."""
         self.counts_waits = False
         """The account is open, and the rank is in no evaluation or save."""
         self.settle: Callable[[], object] | None = None
@@ -40,6 +51,7 @@ class TimeKeeper:
         self._charged_s = 0.0
 
         self._phase: Part | None = None
+        """EVAL or SAVE during such a phase, and otherwise None."""
         self._phase_mark = 0.0
         self._device_wait = 0.0
         self._step_mark = 0.0

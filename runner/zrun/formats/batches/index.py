@@ -1,6 +1,10 @@
 """Computes which samples form each global batch of a run.
 
 Ranks and the command line share this code, which needs neither torch nor the data.
+
+This works for zrun's own Loader, whose order follows from a few DataFacts. A batch is given by its *ordinal*, its
+number in the whole run from 1. A cursor turns that into a *span* of positions in an epoch, and the epoch's order
+(`Epochs`) turns positions into samples. With 100 samples in batches of 10, ordinal 12 is positions 10 to 19 of epoch 1.
 """
 
 from collections.abc import Iterable

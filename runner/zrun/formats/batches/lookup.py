@@ -2,6 +2,10 @@
 
 If the script uses zrun's Loader, the answer is computed from a few stored facts (index.py). For the script's own
 DataLoader, it is looked up in what the ranks have recorded (records.py).
+
+In the first case, a batch has an *ordinal*, its number in the whole run, and an id such as `e2-s001840-7f3a9c21`.
+`skip` lists the batches that the job leaves out as bad data, so ordinals can run ahead of steps: if batch 3 is skipped,
+step 3 trains on batch 4. A recorded batch may instead be named by its content, as `b-04d17f3a9c21`.
 """
 
 import json
@@ -39,6 +43,9 @@ def look_up(
     if step is None and batch is None:
         step = latest
     return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
+
+
+# The script's own DataLoader: from the ranks' records
 
 
 def _recorded_attempts(run: RunFolder) -> list[int]:
@@ -81,6 +88,8 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
     if batch is not None:
         _parse_id(batch)  # raises for a malformed id
 
+    # `versions` gets {"attempt": number, "ranks": shares} for each distinct answer, newest first. `uses` gets (attempt,
+    # step) pairs.
     versions: list[dict[str, Any]] = []
     uses: set[tuple[int, int]] = set()
     for attempt in _recorded_attempts(run):
@@ -126,6 +135,9 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         "earlier": versions[1:] if batch is None else [],
         "uses": [{"attempt": attempt, "step": used} for attempt, used in sorted(uses)],
     }
+
+
+# zrun's Loader: from the stored facts
 
 
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:

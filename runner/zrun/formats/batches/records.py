@@ -9,6 +9,15 @@ Only the newest segments are kept. A line has `batch`, an id, and any of these:
     step      the step that used the batch
     pass      with `step`: the number of the loader's pass in this process, the dataset's length and the world size
     was       in the place of a batch: what was filed under this step belongs to `step`
+
+A step that accumulates gradients over the batches A and B, with the ids shortened, leaves lines like these:
+
+    {"batch":"A","samples":[4,9]}
+    {"batch":"A","step":7}
+    {"batch":"B","samples":[1,5]}
+    {"batch":"AB","step":7,"parts":["A","B"]}
+
+RecordWriter writes the lines. RankRecord reads them, for `zrun batches` and to check the data after a resume.
 """
 
 import json
@@ -141,6 +150,7 @@ class RankRecord:
         self.steps: dict[int, list[str]] = {}
         """The batches that each step used. One that is part of a later one is left out."""
         self.passes: dict[int, list[int]] = {}
+        """The `pass` of each step: [number of the pass, length of the dataset, world size], or [] if unknown."""
         for path in segments:
             with suppress(OSError):  # deleted in the meantime
                 for text in read_plain(path).splitlines():
@@ -218,6 +228,8 @@ def may_be_same_samples(before: list[str], now: list[str]) -> bool:
     """Return whether a step that follows a resume may have used the samples that it had `before`.
 
     The batches that the script has read and skipped come first in its record, and a prefetcher's next ones last.
+
+    So [3, 4] before agrees with [1, 2, 3, 4, 5, 6] now. Only the end of `now` is searched, as much as three steps have.
     """
     # As text with spaces around each sample, `in` tests whether one list is a contiguous part of the other.
     earlier = f" {' '.join(before)} "

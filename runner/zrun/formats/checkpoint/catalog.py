@@ -8,6 +8,8 @@ has the same size for any number of ranks:
 - A *layout* is the runs of one tensor. Tensors that are sharded alike share it.
 
 For example, 800 rows split over 8 ranks are one run of length 8, in which the rank advances by 1 and the offset by 100.
+
+`pack_ranks`, at the end, shortens a plain list of ranks in the same way.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

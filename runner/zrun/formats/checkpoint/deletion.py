@@ -1,7 +1,10 @@
-"""Decides whether zrun may delete a saved state: one of its checkpoints, or a save that it had a program make. Pure.
+"""Decides whether zrun may delete a saved state: one of its checkpoints, or a save that it had a program make.
 
-Retention, the cache, the store of frozen tensors and the extra saves only propose deletions. Each collects the facts
-and asks `find_reason_to_keep`.
+Several parts of zrun want to delete states, for example to apply `checkpoint.keep` or to free a full disk. Each
+collects the facts in a SavedState and asks `find_reason_to_keep`, so that all obey one rule: nothing may protect the
+state, and the deletion needs a *ground*. That is a Successor that is at least as new, or an Occasion.
+
+A state is a *cache* if zrun has saved it unasked under Trainer or Lightning. This module does no I/O.
 """
 
 from dataclasses import dataclass

@@ -8,6 +8,13 @@ The writers may die, lose each other, or write the same rank's part twice. So th
 
 Whoever finds a receipt for every rank of a layout creates the manifest. That is exclusive, so one choice among
 duplicates prevails. The folder then gets its final name, and loses all files that the manifest does not list.
+
+A writer (state/snapshot/persist.py) gets its Draft from `of_snapshot`, and calls `begin`. For each rank that it writes,
+it fills the file `path_for` and calls `add`. Once `missing_ranks` is empty, it calls `commit`. If all writers die just
+before that, `commit_finished` makes up for it.
+
+The folder goes from `step-000500.attempt-2.0.tmp` to `step-000500`. On storage without renames, it is called
+`step-000500.attempt-2.0` throughout, and the manifest alone commits it.
 """
 
 import json
@@ -126,7 +133,10 @@ class Draft:
         return [rank for rank in layout.ranks if rank not in receipts]
 
     def commit(self, layout: Layout) -> None:
-        """Make a finished draft a checkpoint. The caller must have checked the claims."""
+        """Make a finished draft a checkpoint.
+
+        The caller must have checked the claims: no later attempt may have resumed from an earlier step.
+        """
         receipts = self.receipts(layout)
         if receipts.keys() != set(layout.ranks):
             raise FileNotFoundError(f"{self.folder} has lost files")
@@ -138,7 +148,7 @@ class Draft:
             _remove_unlisted(checkpoint, manifest, duplicates_too=is_exclusive)
 
     def _create_manifest(self, manifest: Manifest) -> bool:
-        """Return whether it is certain that this manifest has prevailed."""
+        """Create the manifest unless another writer has. Return whether the stored one is certainly this one."""
         path = self.folder / MANIFEST
         text = manifest.to_json().encode()
         try:
@@ -206,8 +216,9 @@ def _complete_manifest(layout: Layout, receipts: list[Receipt]) -> Manifest:
 
 
 def _move_by_file(folder: Path) -> Path:
-    """Commit by the manifest after all. gcsfuse can be set to rename only folders with few files, like the probe.
+    """Move the files one by one, the manifest last, because the folder cannot be renamed after all.
 
+    gcsfuse can be set to rename only folders with few files, so zrun's test with a small folder may have succeeded.
     Several processes may do this at once. Each comes to the manifest only after all files have been moved.
     """
     final = folder.with_suffix("")
@@ -225,6 +236,10 @@ def _move_by_file(folder: Path) -> Path:
 
 
 def _remove_unlisted(checkpoint: StoragePath, manifest: Manifest, *, duplicates_too: bool) -> None:
+    """Delete the layouts and receipts, and with `duplicates_too` the tensor files that `manifest` does not list.
+
+    The latter is safe only if `manifest` is the stored one. Another writer's may list just those files.
+    """
     store = get_storage(checkpoint)
     listed = {file.path for file in manifest.files}
     for name in store.files(checkpoint):

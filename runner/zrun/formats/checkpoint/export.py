@@ -2,6 +2,12 @@
 
 Shards are verified and streamed into place, so memory use does not depend on tensor size. Needs neither torch nor
 NumPy.
+
+`export` selects the tensors, creates the output files at their full size, and has threads copy each *chunk* (one stored
+shard) to its place. A chunk need not be contiguous there. Columns 2 and 3 of a 2x4 matrix of bytes, for example, become
+two *runs* of 2 bytes, at the offsets 2 and 6.
+
+The first part of a tensor's name, such as `model`, is its *component*.
 """
 
 import itertools
@@ -137,7 +143,7 @@ def _publish(unfinished: Path, target: Path) -> None:
 
 
 def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
-    """Return the total number of bytes that `export` will report to `on_bytes`. An outline is enough."""
+    """Return the total number of bytes that `export` will report to `on_bytes`. It needs no chunks."""
     names, _ = _select_tensors(manifest, only_model=only_model)
     total = sum(_bytes(manifest.tensors[name]) for name in names)
     return max(0, total - manifest.omitted.bytes) if manifest.omitted is not None else total
@@ -153,7 +159,11 @@ def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str],
 
 
 def _elements(manifest: Manifest, name: str) -> int:
-    """Count the elements that the checkpoint stores of a tensor."""
+    """Count the elements that the checkpoint stores of a tensor.
+
+    A manifest either lists the chunks, or has a catalog that describes them by rule (catalog.py). There, a tensor is
+    `shared` by all ranks or one rank's `own`, and a `run` stands for `length` shards of one shape.
+    """
     if (catalog := manifest.catalog) is None:
         return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
     if name in catalog.shared:

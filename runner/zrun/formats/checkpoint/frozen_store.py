@@ -14,7 +14,7 @@ from zrun.formats.checkpoint.drafts import find_finished
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FOLDER: Final = "frozen"
-"""Its name in the control folder."""
+"""The store's name in CONTROL, which is the folder `.zrun` in the checkpoint directory."""
 
 
 def store_in(directory: StoragePath) -> Path | None:
@@ -35,9 +35,11 @@ def find_unused(directory: StoragePath) -> Path | None:
     if store is None or not store.is_dir():
         return None
 
+    # Checkpoints that were moved aside lie in the other folders of `.zrun`, and may need the store too.
     moved_aside = [folder for folder in store.parent.iterdir() if folder.name != "trash"]
     checkpoints = [checkpoint for place in (directory, *moved_aside) for checkpoint in scan(place, tensors=False)]
     manifests = [checkpoint.manifest for checkpoint in checkpoints if checkpoint.manifest is not None]
+    # So may a draft: a snapshot that is written, but not yet committed. It has a receipt for each rank's file.
     receipts = [receipt for draft, layout in find_finished(directory) for receipt in draft.receipts(layout).values()]
     is_needed_by_draft = any(receipt.omitted.bytes for receipt in receipts)
     state = SavedState(

@@ -10,6 +10,18 @@ unreadable claim invalidates nothing. A checkpoint that fails verification gets 
 longer used.
 
 The manifest ends with a SHA-256 of its own text, because a flipped byte in a learning rate or a step would still parse.
+
+The first half of this module is the Manifest and its JSON. It can be read at three depths, of rising cost:
+
+    read_outline(tensors=False)    the step, the files and the values
+    read_outline()                 also each tensor's dtype and shape, and the *catalog*
+    read()                         also each tensor's *chunks*: the byte ranges of its shards, from all files' indexes
+
+The catalog (catalog.py) says which rank stores which *piece* of each tensor. Tensors that are sharded alike share a
+*layout*, which describes their pieces as regular *runs*. A tensor is normally stored once. If it differs between the
+ranks, as batch-norm statistics do, a rank's *own copy* is named like `running_mean#rank-3`.
+
+The second half names the folders, reads the claims and damage markers, and lists the checkpoints (`scan`).
 """
 
 import contextlib
@@ -227,7 +239,11 @@ def _parse_tensor(entry: dict[str, Any]) -> TensorEntry:
 
 
 def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
-    """Return the tensors without their chunks. For a `rank`, list one own copy per layout, preferably its own."""
+    """Return the tensors without their chunks. For a `rank`, list one own copy per layout, preferably its own.
+
+    Rank 3 of 1,000 thus gets `running_mean#rank-3`, and not hundreds of such names. If it has no own copy, it gets one
+    other rank's, which shows that such copies exist.
+    """
     tensors = {name: TensorEntry(listing.dtype, listing.shape, []) for name, listing in catalog.shared.items()}
     holders: dict[int, set[int]] = {}
     for name, listings in catalog.per_rank.items():
@@ -275,7 +291,10 @@ def _field_names(kind: type) -> tuple[str, ...]:
 
 
 def _drop_tensors(text: str) -> str:
-    """Empty the `tensors` member of a text from `to_json`. No string can contain these markers: quotes are escaped."""
+    """Cut the content of `tensors` out of a manifest's text, so that it need not be parsed.
+
+    Only LISTING_FORMAT has any. The searched texts cannot occur inside a JSON string, whose quotes are escaped.
+    """
     start = text.find(',"tensors":{"')
     end = text.find(']}},"values":', start)
     if start < 0 or end < 0 or ',"tensors":{}' in text[:start]:
@@ -290,6 +309,9 @@ def _check_seal(text: str) -> None:
         raise CheckpointError("manifest has no checksum: it was truncated or modified")
     if hashlib.sha256(text[: match.start()].encode()).hexdigest() != match[1]:
         raise CheckpointError("manifest digest mismatch: it was modified or corrupted")
+
+
+# The checkpoints in a directory, and their names
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,6 +359,9 @@ def parse_prefix(name: str) -> tuple[int, int] | None:
 def has_manifest(folder: StoragePath) -> bool:
     """Whether a folder that is written in place is committed. A kill can leave an empty manifest. Raises OSError."""
     return bool(get_storage(folder).files(folder).get(MANIFEST))
+
+
+# Claims. If attempt 2 resumes from step 500, a checkpoint of step 600 by attempt 1 is overtaken.
 
 
 def claims(directory: StoragePath) -> dict[int, int | None]:
@@ -387,6 +412,9 @@ def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> 
     return None
 
 
+# Damage markers
+
+
 def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:
     """Record a failed verification, so that `scan` reports the checkpoint as corrupt. Raises OSError."""
     identity = {"attempt": manifest.attempt, "saved_at": manifest.saved_at}
@@ -412,6 +440,9 @@ def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
             with contextlib.suppress(OSError, ValueError):
                 markers[int(match[1])] = dict(json.loads(store.read(place / name)))
     return markers
+
+
+# Listing and reading
 
 
 def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:

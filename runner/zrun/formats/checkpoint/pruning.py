@@ -1,7 +1,19 @@
 """Deletes expired checkpoints and the leftovers of interrupted saves.
 
-A directory is moved to the trash first, and is never deleted while it is being read. Where it cannot be renamed,
-its manifest is deleted first. Object stores have no read locks. A directory with added files is never deleted.
+`directory` is always the job's `checkpoint.dir`, and an `entry` is one folder below it. The functions that delete are:
+
+    remove          one checkpoint
+    delete          the checkpoints that `plan_pruning` has found to be expired
+    remove_steps    the checkpoints that are of no use once the job has succeeded
+    drop            an unfinished or replaced save, whose name may be needed at once
+    clear           one of the `leftovers`
+    empty_trash     what had to wait in the trash for its readers
+
+A half-deleted folder must not look like a checkpoint. On a file system (a `Path`), it is therefore renamed into
+`.zrun/trash` first. Where that is impossible, as in an object store, its manifest is deleted first.
+
+Three things protect a checkpoint: a *pin* that the user has set, a reader's lock (object stores have none), and *added
+files*. Those are files that the user or a tool has put into the folder, such as an export.
 """
 
 import errno
@@ -75,7 +87,12 @@ def select_deletable(
     ground: Successor | Occasion | None,
     requested: Collection[int] = (),
 ) -> list[CheckpointInfo]:
-    """Return those that may be deleted on this `ground`. The user has `requested` some steps. Raises OSError."""
+    """Return the `proposed` checkpoints that may be deleted. Raises OSError.
+
+    `ground` justifies the deletion. A Successor is a complete state that stays, and justifies it up to its own step. An
+    Occasion, such as a full disk, justifies it for any step. With None, nothing may be deleted. `requested` has the
+    steps that were saved at the user's request, which stay.
+    """
     pinned = pins.pinned(directory, proposed)
     deletable = []
     for checkpoint in proposed:
@@ -99,7 +116,10 @@ def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list
 
 
 def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
-    """Delete the cached checkpoints of these steps, because the job has succeeded. Raises OSError."""
+    """Delete the cached checkpoints of these steps, because the job has succeeded. Raises OSError.
+
+    Under Trainer and Lightning, zrun's checkpoints are only a *cache* for restarts, beside the framework's own.
+    """
     proposed = [checkpoint for checkpoint in scan(directory, tensors=False) if checkpoint.step in steps]
     for checkpoint in select_deletable(directory, proposed, Occasion.JOB_SUCCEEDED):
         remove(directory, checkpoint.path)
@@ -135,10 +155,13 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
 
 
 def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
-    """Move an unfinished save, or one whose step was saved again, to the trash, even if it is being read.
+    """Get rid of an unfinished save, or of one whose step was saved again. Raises OSError.
 
-    Its files are deleted only when it has no readers. One with added files is set aside instead, with a warning, and
-    the result is False. One that was written in place stays there, because no save needs its name. Raises OSError.
+    Normally the entry moves to the trash even if it is being read, which frees its name. Its files are deleted once it
+    has no readers. An entry that was *written in place*, on storage without renames, has a unique name such as
+    `step-000500.attempt-2`, and is never moved.
+
+    An entry with added files is kept: `warn` says where, and the result is False.
     """
     state = SavedState(changes=describe_added(find_added(entry)))
     reason = find_reason_to_keep(state, Occasion.REWRITTEN)
@@ -193,6 +216,7 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
     saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
+        # A save that is written in place is finished by its manifest, and any other by losing its `.tmp`.
         if step_and_attempt := parse_prefix(name):
             if not has_manifest(entry):
                 saves.append((entry, *step_and_attempt))

@@ -1,6 +1,15 @@
 """The retention policy: a pure function that decides which checkpoints to keep, and why.
 
 Ranks use it after each save, and the command line uses it for pruning.
+
+For example, with saves every 500 steps up to 3000, `last=2` keeps 3000 and 2500, and `every=1000` adds 2000 and 1000.
+What happens to a checkpoint depends on its state:
+
+    complete            kept if the policy wants it, the newest attempt resumed from it, or the loss went bad after it
+    overtaken           a later attempt resumed from an earlier step; kept until a complete one has reached its step
+    partial, corrupt    kept for inspection
+
+In any state, a checkpoint stays if the user has pinned it or added files to it, or if it is being read.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -41,7 +50,7 @@ class RetentionDecision:
     keep: bool
     reason: str
     has_added_files: bool = False
-    """It is kept only because of them; see added_files.py."""
+    """The checkpoint is kept only because someone has put other files into its folder."""
 
 
 def apply_policy(
@@ -65,6 +74,7 @@ def apply_policy(
 
     decisions: list[RetentionDecision] = []
     for checkpoint in checkpoints:
+        # What would justify a deletion: normally the newest complete checkpoint, and with None nothing does.
         ground: Successor | Occasion | None = find_successor(checkpoints)
         policy_reason = ""
         if checkpoint.state == "complete":

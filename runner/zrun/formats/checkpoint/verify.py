@@ -1,6 +1,14 @@
 """Verifies every byte of a checkpoint against its manifest, for `zrun ckpt verify`.
 
 Works offline, without torch or pickle. Hashing releases the GIL and runs on all cores.
+
+Each rank's file (a ShardFile) consists of a header, *chunks* and an *index*. A chunk is one shard of a tensor. The
+index has the byte range and digest of each chunk, and the manifest has the digests of the header and the index. (In
+older checkpoints, the manifest lists the chunks itself.) An *omitted* chunk is a frozen tensor that is stored
+elsewhere.
+
+`verify` therefore reads the manifest, then the indexes, checks that the chunks make up whole tensors, and last hashes
+all three parts of each file. It collects the problems as messages, and does not stop at the first.
 """
 
 import math
@@ -29,6 +37,7 @@ _BATCH_BYTES: Final = 16 << 20
 """Small tensors are verified in batches of about this many bytes."""
 
 Advance = Callable[[int], None]
+"""A progress callback, which gets the number of bytes that were just read."""
 
 
 class _NamedChunk(NamedTuple):

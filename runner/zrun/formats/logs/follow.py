@@ -2,6 +2,9 @@
 
 A log that exceeds `logs.max_size` is replaced by a copy without its middle (see gap.py). The read position is therefore
 a logical offset, which that does not change. It has a text form, so that a remote client can resume from it.
+
+The removed middle is the file's `Gap`. `Gap.place` converts a logical offset to a *physical* one, in the file as it is
+now, and `Gap.offset` converts it back.
 """
 
 import os

@@ -3,6 +3,9 @@
 A log that exceeds `logs.max_size` loses its middle, and one marker line takes the place of the removed bytes. That
 shifts the *physical* offsets of all later lines. So readers remember *logical* offsets, as if nothing had been removed.
 After the gap, the logical offset is the physical offset plus `Gap.bytes`, which the marker line stores as `left_out`.
+
+Say that the bytes from 1000 to 9000 give way to a marker of 200 bytes. That is Gap(at=1000, end=1200, bytes=7800), and
+the line at the logical offset 9000 is now at the physical offset 1200.
 """
 
 import json
@@ -27,6 +30,7 @@ class Gap:
     at: int = 0
     """The physical offset of the marker line."""
     end: int = 0
+    """The physical offset just after the marker line."""
     bytes: int = 0
     """The difference between logical and physical offsets after the gap."""
 

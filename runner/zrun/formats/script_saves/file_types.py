@@ -1,4 +1,9 @@
-"""Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing."""
+"""Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing.
+
+zrun records the script's file operations in the *ledger*, so that a restart can find the script's own checkpoints. This
+module answers three questions about such a file: how likely it is to hold training state (`Kind`), which state it holds
+(`Holds`), and whether it was written to its end (`is_complete`).
+"""
 
 import math
 import re
@@ -49,6 +54,7 @@ def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
     shapes = set()
     queue = list[Any]([value])
     for member in queue:  # grows during the iteration
+        # The tests below recognize an optimizer or its state dict, a container, a module and a tensor, without torch.
         names = member if isinstance(member, dict) else getattr(member, "__dict__", ())
         if "param_groups" in names:
             contents |= Holds.OPTIMIZER

@@ -1,4 +1,14 @@
-"""Derives from ledger entries which saved files exist, and which of them a resume has to read. Pure."""
+"""Derives which of the script's saved files exist, and which of them a resume has to read. It does no I/O.
+
+The source is the *ledger*, in which the ranks record the script's file operations over all attempts. Each entry is a
+dict with `attempt`, `rank` and `event`. The main events are:
+
+    written    `path` was saved after `step` steps, or in the `setup`; `kind` says how likely it holds training state
+    logged     `path` was written as a log
+    moved      `path` was renamed to `target`
+    removed    `path` was deleted
+    stepped    the rank, one of `world_size`, has reached the first step of its attempt
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +19,7 @@ from zrun.formats.script_saves.file_types import Kind, is_temporary
 from zrun.formats.script_saves.ledger import Entry
 
 PUT_BACK: Final = "put-back"
-"""A ledger event: `path` is as before the set-up of the attempt `removed_in` removed it."""
+"""A ledger event: the set-up of the attempt `removed_in` had deleted `path`, and zrun has restored it."""
 CONCURRENT_GROUPS: Final = "concurrent-groups"
 """A ledger event: process groups have trained at the same time, so one SaveId may stand for several saves."""
 
@@ -92,6 +102,7 @@ def has_concurrent_groups(entries: Sequence[Entry]) -> bool:
 
 def checkpoints(files: Files) -> Files:
     """Return the files that hold training state or, if there are none, the auxiliary ones."""
+    # The kinds rise from OTHER (0, such as a log) over AUXILIARY (such as a bare tensor) to STATE.
     files = {path: file for path, file in files.items() if file.kind}
     final = {path: file for path, file in files.items() if not is_temporary(path)}
     if not final:  # temporary names count only if there are no others

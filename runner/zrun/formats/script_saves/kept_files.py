@@ -4,6 +4,14 @@ It is the folder STORE in the run directory. A file that cannot get there is kep
 A place gets its name only once all of its content is there, so a kill leaves no part of a file under that name.
 
 Here a `path` is where the script has a file, and a `place` is where zrun keeps it.
+
+To protect `out/last.pt` as attempt 1 has left it, a caller gets a name from `name_in`, turns that into candidates with
+`places`, and passes those to `keep`. The file is then at the first of these that works:
+
+    RUN_DIR/preserved/attempt-1/out/last.pt
+    BESIDE/.zrun-preserved/JOB/attempt-1/out/last.pt
+
+`put_back` or `copy_back` returns it to the script.
 """
 
 import os

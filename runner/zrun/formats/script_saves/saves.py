@@ -1,8 +1,24 @@
-"""Groups the ledger's files into saves, and recognizes a save that was cut off.
+"""Groups the files that a script has written into saves, and recognizes a save that was cut off.
 
 A script does not say when its save is complete. zrun takes all that the ranks write between two steps as one save,
 which is *finished* once each writer has completed another step. If the job died before that, the save is compared with
 similar finished ones, to see whether it lacks a file that they all had. This module does no I/O.
+
+For example, the finished saves had `step-N/model.pt` and `step-N/optimizer.pt`, and the job died when `step-30` had
+only `model.pt`. `missing` then returns "optimizer.pt".
+
+`replay` builds the saves from the *ledger*, the ranks' record of the script's file operations. Each entry is a dict
+with `attempt`, `rank` and one of these as its `event`:
+
+    written      the file `path` was written after `step` steps; `new` if it did not exist before
+    made         the folder `path` was created
+    moved        `path` was renamed to `target`
+    removed      `path` was deleted
+    resumed      a restarted script has loaded `path`
+    stepped      the rank has reached the first step of its attempt
+    continued    the rank has trained on after the save of `step`
+
+`save_of(entry)` is the save whose weights the file holds. It is None if that is unknown, as for a background thread.
 """
 
 import re
@@ -62,7 +78,10 @@ class Save:
         return [path for path in final if not OCCASIONAL.search(path.name)] or final
 
     def is_side_file(self, path: Path) -> bool:
-        """Whether it holds nothing trained, as scores do, and lies apart from the files that do."""
+        """Whether the file is no part of the checkpoint, although it was written with it, like `eval/scores.pt`.
+
+        Such a file holds nothing trained, and lies neither beside the weights nor in a folder that the save has made.
+        """
         holds_nothing_trained = path in self.holds and not self.holds[path]
         if not holds_nothing_trained or any(map(path.is_relative_to, self.folders)):
             return False
@@ -138,6 +157,7 @@ class _Replay:
             save.created.add(path)
 
     def _overwrite_in_set_up(self, entry: Entry, current: SaveId) -> None:
+        """Release a file that is written before the first step, unless it gets the weights of its own save again."""
         path = Path(entry["path"])
         owner = self._owners.get(path)
         if owner is not None and owner.id != save_of(entry):
@@ -173,6 +193,7 @@ class _Replay:
                 owner.created.add(target)
 
     def _release(self, path: Path, by: Save | None) -> None:
+        """Take the file from its owner. `by` is the save that replaces or deletes it, or None outside any save."""
         owner = self._owners.pop(path, None)
         if owner is None:
             return
@@ -181,6 +202,9 @@ class _Replay:
         elif path in owner.state_files:
             owner.lost.add(path)
         del owner.files[path]
+
+
+# Recognizing a save that was cut off
 
 
 def missing(save: Save, saves: Sequence[Save]) -> str | None:

@@ -1,8 +1,17 @@
-"""Finds the checkpoint among several saves that follow one step, such as a periodic one, a best one and an export.
+"""Finds the checkpoint among several things that a script saves after one step.
 
-A checkpoint is the smallest folder with weights and one optimizer state. All that lies outside it must be dispensable.
+A `Save` (saves.py) has all files that were written between two steps, but a resume must be given only the checkpoint's
+folder, its *root*. Here the root is `out/step-20`:
 
-saves.py takes all files of a step as one save, but a resume must be given only the checkpoint's folder, its *root*.
+    out/step-20/model.pt
+    out/step-20/optimizer.pt
+    out/best/model.pt
+
+The root is the smallest folder with weights and an optimizer's state. `narrow` drops the other files only if they are
+clearly a further save, such as a best model or an export.
+
+Of a Save, `files` still exist, `lost` were later replaced or deleted, `layout` are all that it had, and `folders` are
+those that it created. `holds` says whether a file has weights or an optimizer's state.
 """
 
 from collections.abc import Sequence
@@ -24,6 +33,7 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
         return save
 
     roots = list(dict.fromkeys(_find_root(folder, weight_folders, save) for folder in optimizer_folders))
+    # `pattern` masks numbers, so this finds roots that differ only in a number, like `rank-0` and `rank-1`.
     if len(set(map(pattern, roots))) < len(roots):  # a folder for each rank
         return save
     # Prefer a folder that is not named as the best model, and then the deepest one.

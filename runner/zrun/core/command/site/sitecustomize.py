@@ -6,6 +6,14 @@ Python, so this file keeps to the syntax that all of them have, and it must neve
 Python imports this file because ../injection.py has put its folder on the path. The last lines run the user's own
 `sitecustomize`, if there is one, and then `_watch`. That hands over to zrun at once if the process is a launcher. It
 also installs `_Finder`, which does so when a launcher's package is imported later.
+
+Handing over means calling zrun.worker.command.launchers, or for the last case `_await_group`:
+
+    the process is a launcher, such as torchrun           `at_start` runs its launch as a job
+    its program imports Lightning                         `run_as_stage` runs the whole program as a job
+    it imports a launcher's package                       `watch` hooks the launchers
+    as one of srun's tasks, it imports torch.distributed  `watch` too, so that the tasks can become one job
+    a job's script has started it (ZRUN_INVITATION)       it becomes a rank of that job if it joins a process group
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -28,7 +36,7 @@ def _import(name):
 
 
 def _call(function, *arguments):
-    """Call a function of zrun.worker.command.launchers. If zrun cannot be imported, the launch escapes."""
+    """Call a function of zrun.worker.command.launchers. If zrun cannot be imported, the launch runs unwatched."""
     if _RANK_PATH not in sys.path:
         sys.path.append(_RANK_PATH)
     try:
@@ -52,7 +60,7 @@ def _await_group():
 
 
 def _is_lightning_job(words):
-    """Ask zrun.worker.command.lightning_scripts, in a fork, so that this process imports nothing more."""
+    """Whether this program uses Lightning and should run as a job. A fork decides, so nothing is imported here."""
     is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
     if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
         return False
