@@ -55,7 +55,7 @@ class TimeKeeper:
         self._phase_mark = 0.0
         self._device_wait = 0.0
         self._step_mark = 0.0
-        self._step_reads_s = 0.0
+        self._earlier_reads_s = 0.0
         """What the reads had been charged when the previous step ended."""
 
     def mark(self) -> float:
@@ -106,11 +106,11 @@ class TimeKeeper:
         if self._device_wait:
             # The share refers to the step including its reads, but only time that no part has yet can be charged.
             uncharged_s = self.mark() - self._step_mark
-            step_s = uncharged_s + reads_s - self._step_reads_s
+            step_s = uncharged_s + reads_s - self._earlier_reads_s
             self.add(Part.RANKS, min(uncharged_s, self._device_wait * step_s))
 
         self._step_mark = self.mark()
-        self._step_reads_s = reads_s
+        self._earlier_reads_s = reads_s
         self._publish()
 
     def name_loader(self, loader: LoaderInfo) -> None:

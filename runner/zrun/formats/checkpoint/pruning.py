@@ -130,7 +130,7 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
     """Delete a checkpoint. Return False if it is being read, has added files or is already gone. Raises OSError."""
     if find_added(entry):
         return False
-    if not isinstance(directory, Path) or not isinstance(entry, Path):
+    if not isinstance(directory, Path) or not isinstance(entry, Path):  # an object store
         store = get_storage(entry)
         existed = store.exists(entry)
         store.remove_all(entry)
@@ -166,12 +166,13 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     state = SavedState(changes=describe_added(find_added(entry)))
     reason = find_reason_to_keep(state, Occasion.REWRITTEN)
 
+    is_written_in_place = parse_prefix(entry.name) is not None
     place = entry
-    if isinstance(directory, Path) and isinstance(entry, Path) and not parse_prefix(entry.name):
+    if isinstance(directory, Path) and isinstance(entry, Path) and not is_written_in_place:
         if reason:
             place = set_aside(directory, entry)
         elif (trash := _move_to_trash(directory, entry)) is not None:
-            _empty(trash)
+            _delete_trashed(trash)
         else:
             moves.remove_files(entry)
     elif not reason:
@@ -195,7 +196,7 @@ def _move_to_trash(directory: Path, entry: Path) -> Path | None:
     return target if moves.try_rename(entry, target) else None
 
 
-def _empty(trash: Path) -> bool:
+def _delete_trashed(trash: Path) -> bool:
     """Delete an entry of the trash unless it has a reader or added files. Return whether it was deleted."""
     if read_lock.being_read(trash) or find_added(trash):
         return False
@@ -247,7 +248,7 @@ def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
 def clear(directory: StoragePath, leftover: Leftover) -> bool:
     """Delete a leftover. Return False in the same cases as `remove`. Raises OSError."""
     if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
-        return _empty(leftover.path)
+        return _delete_trashed(leftover.path)
     return remove(directory, leftover.path)
 
 
@@ -258,7 +259,7 @@ def empty_trash(directory: StoragePath) -> None:
     folder = directory / CONTROL / "trash"
     if folder.is_dir():
         for entry in sorted(folder.iterdir()):
-            _empty(entry)
+            _delete_trashed(entry)
 
 
 def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:

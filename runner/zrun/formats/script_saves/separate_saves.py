@@ -24,7 +24,8 @@ from zrun.formats.script_saves.saves import OCCASIONAL, Save, pattern
 
 def narrow(save: Save, saves: Sequence[Save]) -> Save:
     """Return `save` with only the files of its checkpoint, or unchanged if they may all belong together."""
-    if len({path.parent for path in (*save.files, *save.lost)}) < 2:
+    is_in_one_folder = len({path.parent for path in (*save.files, *save.lost)}) < 2
+    if is_in_one_folder:
         return save
     files = save.state_files
     optimizer_folders = dict.fromkeys(path.parent for path in files if _has_optimizer(save, path))
@@ -34,7 +35,8 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
 
     roots = list(dict.fromkeys(_find_root(folder, weight_folders, save) for folder in optimizer_folders))
     # `pattern` masks numbers, so this finds roots that differ only in a number, like `rank-0` and `rank-1`.
-    if len(set(map(pattern, roots))) < len(roots):  # a folder for each rank
+    has_folder_per_rank = len(set(map(pattern, roots))) < len(roots)
+    if has_folder_per_rank:
         return save
     # Prefer a folder that is not named as the best model, and then the deepest one.
     root = min(roots, key=lambda folder: (bool(OCCASIONAL.search(folder.name)), -len(folder.parts)))
