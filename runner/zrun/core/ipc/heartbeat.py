@@ -118,7 +118,7 @@ MEMORY_WANTED: Final = 1104
 MEMORY_LIMITS: Final = 1112
 """One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
 MIRROR_BUSY_UNTIL: Final = 1136
-"""The time.monotonic() until which periodic snapshots wait, while the last one is copied to another node."""
+"""The time.monotonic() until which periodic snapshots wait, so that this node can copy its neighbour's."""
 PROFILE_ASKED: Final = 1144
 """The current request for a profile (profiles.py), or 0."""
 ORDER_REASON_AT: Final = 1152

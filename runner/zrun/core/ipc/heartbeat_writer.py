@@ -133,7 +133,7 @@ class HeartbeatWriter:
         return bool(self._map[layout.MEMORY_WANTED + use])
 
     def mirror_wait_s(self) -> float:
-        """How long the agent wants the next periodic snapshot to wait for the last one's copy to another node."""
+        """How long the next periodic snapshot must wait, so that the agent can copy (mirror) another node's."""
         until = float(layout.F64.unpack_from(self._map, layout.MIRROR_BUSY_UNTIL)[0])
         return max(0.0, until - time.monotonic())
 
