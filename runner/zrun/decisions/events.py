@@ -5,6 +5,9 @@ since the journal's first event.
 
 A struct is frozen, decodes quickly with type checks, and needs no second model for storage. The agents' messages are
 structs too; pydantic validates only HTTP bodies.
+
+The coordinator makes most events from the agents' reports and its detectors' results. `JoinAllowed`, `NodeJoined`,
+`NodeStruck` and `NodeCleared` concern the whole cluster; see scheduling/node_quarantine.py.
 """
 
 from typing import Any
@@ -43,12 +46,18 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     doing: Doing
     attempt: int
     seen: int
+    """The newest attempt that this start of the agent (`boot`) was ordered to run."""
     settled: bool = True
+    """False while more evidence of a failure is expected from the node."""
     collected: int = 0
+    """The newest incident whose evidence the node has put on disk."""
     stopped_at: int | None = None
+    """The step at which all its ranks have obeyed a stop request."""
     saved_at: int | None = None
     term_seen: bool = False
+    """A SIGTERM, or another of `preempt.signals`, has come from outside zrun."""
     leaving_in_s: float | None = None
+    """The time that the node has left, if it has been told to shut down."""
     leaving_why: str = ""
     step: int = 0
     """The smallest completed step of the node's ranks in `attempt`."""
@@ -69,6 +78,7 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     labels: dict[str, str] = {}
     networks: dict[str, str] = {}
     common: CommonAnswer | None = None
+    """Its answer to the proposal of a step at which all nodes stop or save."""
     hardware_problem: str = ""
     appended: tuple[str, ...] = ()
     """The data files that the node's ranks append to in `attempt`."""
@@ -76,12 +86,13 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """A rank of `attempt` has left its work to child processes or to another program."""
     snapshot: MemoryCopy | None = None
     persisted: Persisted | None = None
+    """The result of its writing a snapshot to disk."""
     disposable: tuple[int, ...] = ()
-    """These three are as in JobReport."""
+    """The steps of the checkpoints that the node deletes if the job succeeds."""
     restored: tuple[int, str] | None = None
     """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
     near_memory_limit: int = 0
-    """As in Vitals."""
+    """The memory limit of the node's container, in bytes, if it is near and an OOM kill would take the agent too."""
     host: str = ""
     """As in NodeReport."""
 
@@ -166,6 +177,8 @@ class ScriptSaved(_Event, frozen=True, tag="ScriptSaved"):
 
 
 class ProtectionReported(_Event, frozen=True, tag="ProtectionReported"):
+    """The ranks have said which kind of loop they run, who saves it, and whether it has resumed."""
+
     attempt: int
     protection: Protection
 
@@ -234,6 +247,7 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     kind: str
     provable: bool
     roll_call: str
+    """The summary for the user: `3 of 4 ranks in all_reduce #17; rank 2 missing`."""
     because: list[str]
     step: int | None = None
     batch: str | None = None
@@ -274,7 +288,7 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):
-    """The ranks' positions may explain a failure."""
+    """Where the ranks were in their collectives when the attempt failed, which may explain the failure."""
 
     attempt: int
     because: list[str]

@@ -2,6 +2,13 @@
 
 The right advice depends on more than the error: running out of memory has one remedy in a save, and another after a
 leak. `gather` collects these facts as `Evidence`, and table.py looks up the advice that matches them.
+
+It reads two sources. `failure` is the record of the rank that caused the incident, and its `growth` is set if the use
+of a resource had risen steadily until it ran out. `stall` is the hang detector's suspicion, if there was one. A
+`Filler` names what has filled a GPU, such as a leak, another process or fragmentation.
+
+For a ValueError that ends two attempts, the evidence is `Cause.ERROR`, `When.STEP`, `Sign.REPEATS`, and the words
+`{"at": " at train.py:52", ...}`. The table makes that "fix the error at train.py:52".
 """
 
 import re
@@ -64,23 +71,26 @@ class Sign(Enum):
     REPEATS = auto()
     """Another attempt has ended in the same way, or the error is one that only a bug raises."""
     GOT_FURTHER = auto()
-    """It repeats, but an earlier attempt has passed that point."""
+    """The failure repeats, but an earlier attempt has passed the point at which it occurs."""
     LEAK = auto()
     """Growth from step to step, or in the loader's workers."""
     GREW_IN_PHASE = auto()
+    """Host memory has grown within one phase, such as an evaluation, and not from step to step."""
     STEPS_HAVE_FITTED = auto()
+    """The failure came after the warm-up steps, so an ordinary step fits into memory."""
     LARGE_WORKERS = auto()
     IN_LOADER = auto()
     IN_TRAINER = auto()
     WORKING = auto()
-    """It repeats or has met the script's timeout, and the rank that the others waited for was at work."""
+    """A hang repeats or has met the script's timeout, and the rank that the others waited for was at work."""
     UNPROVED = auto()
     """A hang repeats, and one of zrun's limits has ended it."""
     BAD_SAMPLE = auto()
-    """It repeats, on a sample that is not known to be training data."""
+    """The failure repeats, on a sample that is not known to be training data."""
     NO_INODES = auto()
     FILE_TOO_LARGE = auto()
     REFUSED_BY_DDP = auto()
+    """DDP itself has raised, as it does after a step in which a rank left out an all-reduce."""
     SHARDED_MODULE = auto()
     """Ranks wait in a collective of FSDP."""
     ONLY_SIZES_DIFFER = auto()

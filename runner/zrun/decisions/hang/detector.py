@@ -1,7 +1,15 @@
 """Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job.
 
-Process states are those of `ps`: T is stopped by a signal, and D is uninterruptible sleep. A rank's *quiet* time is the
-time since its last progress. roll_call.py defines `ObservedRank` and `Diagnosis`, which all checks use.
+Start with `HangDetector`. Its checks use these terms:
+
+- A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered. Its `state` is
+  that of `ps`: T is stopped by a signal, and D is uninterruptible sleep. `Phase.OWN` is a phase with a custom name.
+- An `ObservedRank` (roll_call.py) adds `quiet_s`, the time since the rank's last progress, and `standings`, its newest
+  collective in each process group. It is `over` once `quiet_s` has reached the limit of its phase.
+- Three of its properties say that it waits, each including the one before: it is `inside` a collective; it
+  `awaits_peers` there or in a *meeting*, one of zrun's own exchanges; it is `blocked` by its peers or by a stalled GPU.
+- A `Diagnosis` splits the ranks into `culprits` and the ranks `waiting` for them. It is `certain` if the culprits
+  cannot unblock themselves. Its `free` culprits are those that may be running the script's code.
 """
 
 import math
@@ -89,6 +97,8 @@ class _RankHistory:
 
 @dataclass(frozen=True, slots=True)
 class _Suspicion:
+    """A `Suspected` event, with what is needed to tell when it should be replaced or withdrawn."""
+
     event: Suspected
     culprits: frozenset[int]
     quiet_s: Mapping[int, float]
@@ -244,11 +254,11 @@ class HangDetector:
 
         self._update_history(rows, now)
         names = phase_names or {}
-        standing = resolve_waits(rows, standings or {})
+        positions = resolve_waits(rows, standings or {})
         running = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._learn(running, resumed_step, names)
         live_ranks = [
-            self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), standing.get(row.rank, ()), now)
+            self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), positions.get(row.rank, ()), now)
             for row in running
         ]
         waited_for = any(observed.inside for observed in live_ranks)
@@ -305,8 +315,10 @@ class HangDetector:
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first:
-                exact = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
-                history.first = min(row.step, (resumed_step or 0) + 1) if exact else row.step
+                # The first report may come some steps late, so count from the resume. A loop that zrun can stop at a
+                # step may have resumed without having said so yet, and its first reported step is used instead.
+                is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
+                history.first = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
 
             if row.step > max(history.step, history.first, self._debugged_step + 1):
                 index = max(index, row.step - history.first)
@@ -329,6 +341,7 @@ class HangDetector:
     def _observe(
         self, row: RankRow, node: str, own_phase: str, standings: Sequence[GroupPosition], now: float
     ) -> ObservedRank:
+        """Return the rank with its quiet time and its limit. Entering or leaving a collective counts as progress."""
         history = self._ranks[row.rank]
         quiet = row.age_s
         if RowFlag.RECORDER in row.flags and row.coll_seq:
@@ -487,7 +500,17 @@ class HangDetector:
         return replace(suspicion, quiet_s={observed.rank: observed.quiet_s for observed in overdue})
 
     def _check_stalled(self, live_ranks: Sequence[ObservedRank], now: float) -> _Suspicion | None:
-        """Detect ranks that have made no progress within the timeout of their phase."""
+        """Detect ranks that have made no progress within the timeout of their phase.
+
+        Once a rank is over its limit, the diagnosis names the culprits:
+
+            The culprits                              Result
+            have progressed within their own limit    at most a report that they are slow
+            are over it, with a second sign           a suspicion, proved if the diagnosis is certain and they idle
+            are over it, without a second sign        a suspicion after 1.5 times the limit, if they have a step
+
+        Provably mismatched collectives are reported after `_MISMATCH_LIMIT`, even if no rank is over its limit.
+        """
         alive = [observed for observed in live_ranks if observed.row.state != "T"]
         overdue = any(observed.over for observed in alive)
         may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in alive)
@@ -668,6 +691,7 @@ class HangDetector:
         )
 
     def _withdraw(self, now: float) -> Suspected:
+        """Drop the standing suspicion, learn how long the pause was, and return the event that clears it."""
         assert self._active is not None
         event = self._active.event
         self._active = None

@@ -3,6 +3,14 @@
 All hosts enqueue the same collectives, so their counts prove nothing. The evidence is the newest collective that each
 device has reached. A stalled device that is ahead of another member of its group waits for that member. If all have
 reached the same collective, the communication itself is stuck and no rank can be singled out.
+
+For example, both hosts have enqueued all_reduce #20, but rank 0's GPU has reached #17 and rank 1's only #16.
+`resolve_waits` marks rank 0 as `inside` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
+device as stuck. detector.py calls the two in that order.
+
+`standings` has each rank's `GroupPosition` in each process group: the `sequence` number and `op` of the newest
+collective that its host has entered or, if `on_device`, that its device has reached. All collectives from `op_since` on
+had that same `op`. A rank is `blocked` if it waits for peers or for its device, and `over` if it is past its timeout.
 """
 
 from collections import Counter, defaultdict
@@ -50,7 +58,11 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
 
 
 def _is_known(standing: GroupPosition, row: RankRow) -> bool:
-    """A group that has dropped out of the heartbeat's ring is reported at 0, whatever its true count."""
+    """Return whether a position is reliable.
+
+    The heartbeat keeps only a rank's last RING_SLOTS collectives. A group without any among them is reported at 0,
+    whatever its true count.
+    """
     return standing.on_device or standing.sequence > 0 or row.coll_seq <= RING_SLOTS
 
 
@@ -78,7 +90,7 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     if cause is not None and (absent := [observed for observed in awaited if not observed.blocked]):
         return Diagnosis.among(live_ranks, cause.kind, absent, cause.because)
 
-    if free:  # the stalled devices may wait for these ranks in a send or receive, which has no marker
+    if free:  # the stalled devices may wait for these ranks in a send or receive, which no position shows
         stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
         reason = f"the device of {stalled_ranks} is stalled, and others are not"
         # Idle ranks stand still whatever the devices do.

@@ -1,7 +1,18 @@
 """Adds meetings, which are zrun's own exchanges among all ranks, to the diagnosis of a stall. Pure.
 
-A rank in a meeting waits for every rank that has completed as many meetings and is not in the same one. That proves a
-hang if such a rank waits for it in turn: in another meeting, or in a collective that the first rank has not entered.
+A *meeting* is held outside any process group, for example to agree on a save. So a diagnosis from collectives alone may
+blame a rank that only waits in a meeting. detector.py has `consider_meetings` correct it:
+
+    Rank 0          Rank 1                                        Diagnosis
+    in a meeting    in the script's code                          rank 1 has not arrived
+    in a meeting    in another meeting                            mismatched: each waits for the other
+    in a meeting    in a collective that rank 0 has not entered   mismatched, likewise
+
+A mismatch proves a hang only if all ranks have completed the same number of meetings. A `MeetingPosition` has that
+number, and the `channel` that identifies the rank's current meeting, or 0 if it is in none that is counted.
+
+A rank's `standings` are its newest collective in each process group, the most recent last. It is `blocked` if it waits
+in a meeting, in a collective or for a stalled GPU.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,6 +44,7 @@ def consider_meetings(
     if len(in_meeting) == len(live_ranks) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
         return diagnosis
 
+    # Nothing is proved, but the diagnosis blames a rank in a meeting. Turn to the ranks that are absent from it.
     absent = [observed for observed in live_ranks if not observed.row.meeting]
     culprits = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
     ahead = [observed for observed in absent if observed.blocked]
@@ -102,6 +114,7 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
     least: dict[int, int] = {}
     for observed in ranks:
         for standing in observed.standings:
+            # The heartbeat keeps only the last RING_SLOTS collectives, and reports a group without any of them at 0.
             is_forgotten = not standing.sequence and observed.row.coll_seq > RING_SLOTS
             if not is_forgotten:
                 least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
@@ -109,7 +122,11 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
 
 
 def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: int | None) -> GroupPosition | None:
-    """Return the collective that keeps a rank from the meeting. Another rank has left its loop after `last_step`."""
+    """Return the collective that certainly keeps a rank from the meeting, or None.
+
+    `last_step` is set if a rank in the meeting has finished its training with that step. That rank will never join a
+    collective of a later step.
+    """
     if observed.row.meeting or not observed.standings:
         return None
     newest = observed.standings[-1]
@@ -120,7 +137,7 @@ def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: 
     if newest.on_device:
         return newest
 
-    # A rank need not wait for an asynchronous collective, such as DDP's. But no rank returns for a further step.
+    # A rank need not wait for an asynchronous collective, such as DDP's. That counts only after `last_step`.
     trains_on = last_step is not None and observed.row.step > last_step and RowFlag.IN_LOADER not in observed.row.flags
     return newest if newest.blocking or trains_on else None
 

@@ -1,6 +1,10 @@
 """Groups the ranks by where they are, once they have taken different paths through the script. Pure.
 
 The coordinator journals the groups. root_cause/disagreement.py decides whether they are an incident's cause.
+
+With an all-reduce under `if rank == 0`, for example, one `RankPath` has rank 0 in all_reduce, and another has ranks 1
+to 3 in the barrier that follows. `rows` are the ranks' heartbeats, and `standings` has each rank's newest collective in
+each process group.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,6 +25,7 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
     modules = {rank: names for report in reports for rank, names in report.sharded_modules.items()}
 
     mismatched = compare_devices(standings) or find_mismatched_positions(standings)
+    # If mismatched collectives are all the same operation, their sizes must be what differs.
     sizes_differ = len({position.op for position in mismatched.values()}) == 1
     positions = _find_waits(resolve_waits(rows, standings)) | mismatched
 
@@ -34,6 +39,7 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
         position = positions.get(rank)
         if position is not None:
             module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
+            # A call that only enqueues its collective returns at once, so the rank may be past the line that made it.
             has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
             ran_ahead = position.on_device or has_returned
             path = structs.replace(path, collective=position.op, module=module, ran_ahead=ran_ahead)

@@ -3,6 +3,12 @@
 Ending a mere pause loses work, and waiting for a real hang loses time. An idle suspect therefore gets about as long as
 a restart would cost (`idle_patience_s`). One that shows work, or has stalled at that place before, gets the collective
 timeout (`full_patience_s`). job/recovery/faults.py chooses between the two, and sets the timer.
+
+By default, an idle suspect gets at least 30 s, or 10 minutes if it is in the `own_code` of a script without Session.
+The minimum grows to three times the longest pause from which the job has recovered.
+
+The branches for a policy before V2 replay the journals of zrun 0.1.0. That release ignored the cost of a restart,
+dropped the 30 s after two pauses, and gave a working suspect a fixed 10 minutes.
 """
 
 from __future__ import annotations
@@ -97,7 +103,11 @@ def _ended_here_before(job: Job, event: Suspected) -> bool:
 
 
 def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
-    """The startup time plus the training time since the newest known checkpoint or snapshot."""
+    """The startup time plus the training time since the newest known checkpoint or snapshot.
+
+    An attempt that took 60 s to start, then ran 100 steps in 1000 s and has saved 80 of them, costs 60 + 200 s. The
+    time since the last progress (`blind_s`) does not count.
+    """
     attempt = job.current
     if attempt is None:
         return 0.0

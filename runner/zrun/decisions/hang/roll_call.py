@@ -3,6 +3,9 @@
 The functions are stateless. detector.py decides whether a stall has lasted long enough to report.
 
 A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered.
+
+`diagnose_stall` makes the split. The functions from `collective_of` on word it as the *roll call*, such as `3 of 4
+ranks in all_reduce #17; rank 2 missing`.
 """
 
 from collections import Counter
@@ -139,7 +142,15 @@ class Diagnosis:
 
 
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
-    """Split the live ranks using the wait graph, or as a single process group if positions are unknown."""
+    """Split the live ranks into culprits and those that wait for them, by the best evidence that there is.
+
+    1. Ranks in a send or receive are judged separately, unless the wait graph blames only other ranks.
+    2. The wait graph (wait_graph.py) follows the waits across process groups. It needs every rank's positions.
+    3. Ranks that take steps without any collective are independent, so each is judged by its own limit.
+    4. Otherwise all ranks are compared as one group, by their counts of collectives and then by their steps.
+
+    The culprits have `not-arrived` if they are in no collective, and are `behind` in an earlier collective or step.
+    """
     recorded = all(observed.recorded for observed in live_ranks)
     cause = None
     if recorded and all(observed.standings for observed in live_ranks):

@@ -6,6 +6,12 @@ own work do not count either, because one rank often does them for all.
 
 The stages of a pipeline differ in their work, so a rank's peers are only the ranks of its own stage. A stage that is
 slower than the others is reported as a whole, and blames no rank or node.
+
+For example, steps take 1 s, of which rank 2 waits 5 % and the others 40 %. Their own times are 0.95 s and 0.6 s. So
+rank 2 is 1.6 times as slow (`factor`), and the job loses 35 % of its time (`lost`).
+
+The shares come from each rank's *time account*, its running totals of the time spent on data, waits, saves and so on.
+If any rank lacks a usable account, the `wait_share` of the heartbeats is used instead.
 """
 
 from collections import deque
@@ -24,6 +30,7 @@ CODE: Final = "straggler"
 MIN_SLOWDOWN: Final = 1.3
 """The minimum ratio of a straggler's own time to the median of its peers."""
 STEPS: Final = 50
+"""The least number of steps over which ranks are compared."""
 SAMPLES: Final = 5
 """The number of windows, of at least ten steps each, in most of which a straggler must be slower."""
 RECOVERED_S: Final = 60.0
@@ -105,6 +112,8 @@ class Straggler:
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
+    """The ranks' times in one window of steps, which ends at `step`."""
+
     step: int
     own: Mapping[int, float]
     """Each rank's own time in a step."""
@@ -208,6 +217,7 @@ class StragglerDetector:
         return True
 
     def _find(self, nodes: Mapping[int, str]) -> list[Straggler]:
+        """Compare the ranks within each pipeline stage, and then the stages. Without a pipeline, all are in one."""
         recent = self._recent()
         if len(recent) < SAMPLES:
             return []

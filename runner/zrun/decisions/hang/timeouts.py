@@ -26,6 +26,7 @@ PHASE_FLOOR_S: Final = 60.0
 EXIT_S: Final = 60.0
 """The automatic timeout after the script's last line."""
 _OWN: Final = "own:"
+"""Precedes the name of a custom phase in `phases_s`, to keep it apart from the built-in phases."""
 _RECENT: Final = 256
 """The number of step samples retained; about one is taken per second."""
 
@@ -58,6 +59,9 @@ class Limits:
     The hang detector records each step, phase and false alarm, and asks `of` for a phase's timeout. A value from the
     job file comes first. Otherwise the timeout is a multiple of the longest recorded duration. Until the warm-up is
     over, that comes from the previous attempt, which has passed it on through `learned`, or from the first steps.
+
+    If the slowest recent step took 4 s, for example, the step timeout is 20 s. After a step of 200 s it is capped at
+    600 s, and after one of 500 s it is 750 s, because it always leaves half a step to spare.
     """
 
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:

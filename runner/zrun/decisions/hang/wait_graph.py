@@ -7,6 +7,14 @@ only within a group. Sends and receives are ignored, because they involve two ra
 
 A collective is overtaken if the rank has finished a later one in another group. A script may leave one pending for as
 long as it likes, so the rank does not count as waiting in it.
+
+For example, rank 0 is in all_reduce #8 of group A, in which rank 1 has only reached #7. Rank 1 is in all_gather #5 of
+group B, in which rank 2 has only reached #4. Rank 2 is in no collective, so it is the culprit, and has `not-arrived`.
+
+A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. The rank is `inside` it until it
+is finished or overtaken, and `blocking` means that the caller is known to be blocked there. `oldest` is set if the
+group has an earlier unfinished collective, or an overtaken one. `first_unfinished` is `oldest`, or else the position
+itself.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -187,7 +195,10 @@ def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
 
 
 def _prove_mismatch(standings: Standings) -> WaitCause | None:
-    """Find unfinished collectives that differ, at a position that all members of the group have reached."""
+    """Find unfinished collectives that differ, at a position that all members of the group have reached.
+
+    A difference proves a hang only if it is awaited: some party is blocked, or no party has overtaken its collective.
+    """
     for members in _by_group(standings):
         reached = min(position.sequence for position in members.values())
         oldest = {
@@ -212,7 +223,7 @@ def describe_mismatch(standings: Standings) -> tuple[str, ...]:
 
 
 def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
-    """Return the collective of each rank in that mismatch, or nothing."""
+    """Return each rank's collective in the first mismatch of any group, finished or not. Empty if there is none."""
     for members in _by_group(standings):
         oldest = {rank: position.first_unfinished for rank, position in members.items()}
         for positions in (oldest, members):
@@ -222,7 +233,10 @@ def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
 
 
 def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
-    """Return the ranks in cycles that wait for no rank outside the cycle."""
+    """Return the ranks in cycles that wait for no rank outside the cycle.
+
+    A set of ranks is such a cycle if each of them waits, directly or not, for exactly that set.
+    """
     cycle_ranks: set[int] = set()
     for ranks in set(reached.values()):
         if ranks and all(rank in waits.place and reached[waits.place[rank]] == ranks for rank in ranks):

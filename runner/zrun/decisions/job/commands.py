@@ -1,6 +1,14 @@
 """Handles requests to stop, preempt, restart, resume or save a job.
 
-A stop takes effect immediately if no worker can be alive. Otherwise it stays pending until the workers exit.
+A stop takes effect immediately if no worker can be alive. Otherwise it goes like this:
+
+1. `_request_stop` stores it as `job.pending_stop`, and moves the job to STOPPING. A restart uses RENEWING instead, and
+   LEAVING stands for both stages.
+2. orders.py passes it to the nodes. With `End.SAVE`, the ranks go on to a common step, their node's `stopped_at`, and
+   save there. The SIGTERM of a preemption may be held back for `hold_s`, if the script's own save is due soon.
+3. A fault, a hang or the end of the grace period turns the request into `End.KILL`. That is why this module handles the
+   suspected hangs during a stop.
+4. end.py completes the stop once the workers have exited.
 """
 
 import math
@@ -33,7 +41,11 @@ GUARD_S: Final = 5.0
 
 
 def handle_command(context: EventContext, command: Command) -> None:
-    """Carry out a user's or a scheduler's request, or record why it is ignored."""
+    """Carry out a user's or a scheduler's request, or record why it is ignored.
+
+    The last three commands are notices from zrun itself: the final save would miss its deadline (`save_too_slow`), a
+    new launch has taken over the job (`relaunched`), or a scheduler has killed the previous allocation (`fenced`).
+    """
     who = f" by {command.who}" if command.who else ""
     spec = context.spec
     signal = str(command.options.get("signal") or "TERM")
@@ -110,7 +122,11 @@ def _skip_final_save(context: EventContext, why: str) -> None:
 
 
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
-    """Handle a report that the node or one of its ranks received a termination notice."""
+    """Handle a report that the node or one of its ranks received a termination notice.
+
+    An external SIGTERM (`term_seen`) preempts the whole job. If only a node announces its departure (`leaving_in_s`),
+    the job saves and restarts without that node. It is preempted instead if it has no other node or may not restart.
+    """
     job = context.job
     if job.over or not is_member(job, node.name):
         return
@@ -136,7 +152,11 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
 
 
 def _has_no_node_to_restart_on(job: Job) -> bool:
-    """A scheduler's signal to all processes looks like one node's departure if it reaches an agent first."""
+    """Return whether a restart is under way although every node is leaving, so that it should become a preemption.
+
+    A scheduler's signal to all processes looks like one node's departure if it reaches an agent first. Before V7, the
+    restart went on regardless. So it does on a `shared` cluster, which may offer other nodes.
+    """
     if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
         return False
     return all(node.leaving_in_s is not None or node.gone for node in job.nodes.values())
@@ -211,8 +231,9 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     context.set_timer(STOP, request.within_s + GUARD_S)
 
     held = ""
-    may_save = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
-    if request.hold_s >= 1 and not may_save:
+    # A script that `obeys` saves when zrun asks it to.
+    saves_on_request = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
+    if request.hold_s >= 1 and not saves_on_request:
         held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
     context.transition(Stage.STOPPING, request.why + held)
 
@@ -288,6 +309,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     if job.stage in TRAINING:
         restart_gracefully(context, context.spec.stop_grace_s, f"the job was changed{who}")
     elif job.over:
+        # Since V5, the next attempt is told that it follows a failure, which the user may have fixed.
         if job.stage is Stage.FAILED and job.policy >= Policy.V5:
             job.attempt_after_fix = job.attempt + 1
         job.spent = BudgetUsage()

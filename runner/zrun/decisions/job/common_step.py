@@ -4,6 +4,16 @@ No node knows the others' progress, so each reports the earliest step at which i
 these is proposed, raised if a node has already passed it, and confirmed once all agree. Ranks never negotiate among
 themselves, because a hung rank must not block a stop. On a single node the agent does this alone; see
 decisions/stop_step.py.
+
+Each proposal has a new `sequence` number, which the answers repeat. For example:
+
+    Sequence  Step  Node a      Node b
+    1         0     41          43           step 0 only asks for their earliest steps
+    2         43    agrees      44           node b has moved on meanwhile
+    3         44    agrees      agrees       confirmed
+
+The attempt's record holds the proposal (`common`), its purpose (`common_for`), the last sequence number
+(`common_asked`), and the last one for which all nodes' answers were read (`common_read`).
 """
 
 from zrun.decisions.job.membership.nodes import all_members, members
@@ -30,6 +40,7 @@ def _purpose(job: Job, current: AttemptRecord) -> str:
     """Return what a common step is needed for, or "" if the ranks continue or are being killed."""
     if job.pending_stop is not None:
         return "stop" if job.pending_stop.how is End.SAVE and job.stage in LEAVING else ""
+    # `job.save` counts the requests for a save, of which `saves_before` were meant for earlier attempts.
     asked = job.save > current.saves_before and job.stage is Stage.RUNNING
     return f"save {job.save}" if asked else ""
 
@@ -51,8 +62,8 @@ def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, heard: str)
         return answer if answer is not None and answer.sequence == proposal.sequence else None
 
     all_answered = all_members(job, "answered", lambda node: answer_of(node) is not None)
-    news = [job.nodes[heard]] if current.assignment_of(heard) else []
-    nodes = members(job) if all_answered or current.common_read != proposal.sequence else news
+    reporting_nodes = [job.nodes[heard]] if current.assignment_of(heard) else []
+    nodes = members(job) if all_answered or current.common_read != proposal.sequence else reporting_nodes
     current.common_read = proposal.sequence
 
     objections = [answer for answer in map(answer_of, nodes) if answer is not None and not answer.agreed]

@@ -1,6 +1,16 @@
 """Ends an attempt and moves on to a restart, a failure or the requested stop.
 
 All nodes are told to stop their workers. The job proceeds only when each is idle or its lease has expired.
+
+After every event, machine.py calls the function of the job's stage, which returns early until its condition holds:
+
+    SETTLING             `advance_settling`   the evidence of a fault is being collected
+    ENDING               `advance_ending`     the ranks are being killed; a restart decision follows
+    STOPPING, RENEWING   `advance_stopping`   the ranks save and stop, for a requested stop or restart
+
+`conclude` ends the job, after its newest snapshot has been written to disk. A *strike* counts a fault against a node or
+a batch. Data with enough strikes is *poison*, and is *quarantined*: later attempts leave it out. If the error comes all
+the same, the quarantine is *lifted*. `job.spent` keeps that history with the restart budgets.
 """
 
 from zrun.core.diagnosis.failure import Failure
@@ -34,6 +44,7 @@ from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 
 STOP = "stop"
+"""The timer after which ranks that were asked to stop are killed."""
 
 
 def advance_settling(context: EventContext) -> None:
@@ -82,6 +93,7 @@ def advance_stopping(context: EventContext) -> None:
     own_incident = None
     if incident is not None and incident.attempt == attempt.number and not incident.suspicion:
         own_incident = incident
+    # zrun itself has requested this stop, because a rank reported that a resume was or would be wrong.
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
         why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
@@ -184,7 +196,7 @@ def _quarantine_data(
     failure = incident.verdict.failure
     assert failure is not None
 
-    # A batch that runs out of memory is too large, not bad.
+    # A batch that runs out of memory is too large, not bad. Before V3, it counted as poison too.
     if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
         incident.fault = FaultClass.POISON
     job.quarantined += entries
@@ -201,7 +213,7 @@ def _quarantine_data(
 def _describe_skip(entry: str, failure: Failure) -> str:
     """Name the samples of a step or batch that is left out, if they are known."""
     cause = f"in which rank {failure.rank} {describe_effect(failure)}"
-    if failure.step_data is not None:
+    if failure.step_data is not None:  # Trainer or Lightning, which skips a whole step
         return f"step {failure.step}, {cause} on {failure.step_data}"
     if failure.data is not None and entry == failure.batch:
         return f"batch {entry} at step {failure.step}, {cause} on {failure.data['samples']}"

@@ -1,4 +1,12 @@
-"""Records a loss that is not finite, and takes the job back to an earlier checkpoint when the user asks for it."""
+"""Records a loss that is not finite, and takes the job back to an earlier checkpoint when the user asks for it.
+
+`handle_bad_loss` does the recording. A loss's `course` says whether it is finite again, and names the script's last
+save before it.
+
+The other functions carry out a *rollback*, as by `zrun resume --step 100`. `roll_back` sets `job.rollback_step`, from
+which attempts resume until the job has committed a new checkpoint. `is_rolled_back` filters out late reports of the
+abandoned steps, which come from the attempts up to `job.launched_after`. `check_rollback` verifies the resume.
+"""
 
 from dataclasses import replace
 from typing import Final
@@ -50,7 +58,11 @@ def roll_back(context: EventContext, command: Command) -> bool:
 
 
 def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
-    """At a resume, go back before a step that was skipped although the code was at fault."""
+    """At a resume, go back before a step that was skipped although the code was at fault.
+
+    zrun had taken that step's data for bad, and *lifted* the skip when the error came all the same. Going back needs a
+    checkpoint of the step before, and yields to any starting point that the user has chosen.
+    """
     job = context.job
     step = job.step_before_lifted
     job.step_before_lifted = None
@@ -85,6 +97,7 @@ def check_rollback(job: Job, event: AttemptStarted) -> str:
         return ""
 
     resumed = event.resumed_step or 0
+    # An earlier step is acceptable if the attempt has `skipped` checkpoints that it could not load.
     if resumed == current.rollback_step or (resumed < current.rollback_step and event.skipped):
         return ""
     job.rollback_step = None

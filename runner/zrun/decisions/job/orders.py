@@ -1,6 +1,19 @@
 """Derives each node's desired state (`JobOrder`) from the job. No other part of the machine creates one.
 
 After every event, the desired state is compared with the one last sent to the node, and sent if it differs.
+
+The field that is set says what the node should do:
+
+    run        run the attempt, by this launch plan
+    ending     end its ranks in this way
+    persist    write its snapshot to disk
+    spare      keep standbys ready, to replace a node that may be lost
+    release    leave the job, which is over
+    (none)     stay idle
+
+Beside these, `collect` names an incident whose evidence is wanted, `save` counts the requests for a save, and `common`
+proposes the step of a stop or save. The node reports what it is `doing`, and the newest attempt whose order it has
+`seen`. Its `boot` identifies one start of its agent, so a new agent is sent its order again.
 """
 
 from typing import Final, TypeAlias
@@ -89,7 +102,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
     order = _derive_work(job, node)
     is_ending = job.stage in {Stage.STOPPING, Stage.PERSISTING}
-    # A departing node is asked to stay, because it may still have to write its snapshot (persist.py).
+    # A departing node is asked to stay, because it may still have to write its snapshot (persist.py; since V7).
     stay = is_ending and node.leaving_in_s is not None and job.policy >= Policy.V7
     if order is None or order.stay == stay:
         return order

@@ -6,6 +6,13 @@ first success is the result. The write has failed only once no node can succeed 
 - Every end but success passes through `conclude`. The job waits in PERSISTING, and then ends as was decided, whatever
   the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
 - A job that lacks a node writes while it waits for one. Its next attempt does not wait for that write.
+
+`_order_write` numbers the request and names its writers, and orders.py tells them. Each answers with a `Persisted`,
+whose `step` is 0 unless a checkpoint was written. machine.py calls `take_result` or `advance_persisting` after every
+event.
+
+Before policy V8, only the first node with a snapshot wrote, and only at the job's end. Before V6, a snapshot was
+written even if zrun had refused to resume from it.
 """
 
 from dataclasses import replace
@@ -22,7 +29,9 @@ from zrun.decisions.transitions import Stage
 from zrun.wire.report import Persisted
 
 DEADLINE: Final = "persist"
+"""The timer that limits the whole write. It is cut to `job.gone_by`, the end of a preemption's grace period."""
 WRITER_ABSENT: Final = "persist-writer"
+"""The timer that runs while none of the awaited writers can be reached."""
 
 
 def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = False) -> None:

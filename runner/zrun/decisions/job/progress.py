@@ -1,4 +1,10 @@
-"""Records the steps that a job has completed, and its checkpoints."""
+"""Records the steps that a job has completed, and its checkpoints.
+
+`record_step` advances one attempt. `record_progress` advances `job.best_step`, the furthest step of all attempts, and
+only that refills the restart budgets in `job.spent`. So a retry that merely repeats steps earns no new restarts.
+
+If the user has taken the job back to an earlier checkpoint, the abandoned steps (`is_rolled_back`) are no progress.
+"""
 
 from pathlib import Path
 
@@ -40,6 +46,7 @@ def record_progress(context: EventContext, step: int) -> None:
         return
 
     job.best_step = step
+    # If ranks were moved off a suspect node, this progress may show that the node was at fault.
     check_failure_stayed(context)
     spent = job.spent
     if spent.restarts or spent.by_class or spent.without_progress:
@@ -84,7 +91,10 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
 
 
 def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
-    """Record the checkpoint from which an attempt has resumed, if the nodes wrote it while no coordinator ran."""
+    """Record the checkpoint from which an attempt has resumed, if the nodes wrote it while no coordinator ran.
+
+    It is credited to the previous attempt. Before V8, such a checkpoint was not recorded.
+    """
     job = context.job
     path = attempt.resumed_from
     step = attempt.resumed_step

@@ -9,6 +9,10 @@ The launch asks for training, so nothing that the previous one left half done ma
 
 An attempt that was training may have survived. If its agents report it, it continues as if nothing had happened.
 A coordinator that restarts within a launch sends no such notice, and completes whatever it had begun.
+
+`handle_relaunch` takes the notice. It lists the attempt's nodes in `missing_since_launch`, which each leaves with its
+agent's next report, and marks an attempt that was no longer training as `superseded`. end.py later passes each restart
+decision through `restart_for_launch`. Before policy V5, the nodes were listed, but none of the four rules applied.
 """
 
 from dataclasses import replace

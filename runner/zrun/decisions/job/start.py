@@ -1,7 +1,16 @@
 """Starts an attempt and tracks its setup, first step and successful completion.
 
-Agents that start together join at different times, and an elastic job must restart to grow. The first attempt of a
-launch therefore waits briefly for more than the minimum number of nodes.
+machine.py calls these functions in the course of an attempt:
+
+1. `try_to_start` chooses the nodes, and creates the attempt once nothing holds it back.
+2. `track_setup` follows the job's setup commands on the nodes.
+3. `handle_attempt_started` records where the ranks have resumed. Only now is it known how much time and how many steps
+   the previous fault has cost, so that fault's incident is closed here.
+4. `finish_if_done` ends the job once all nodes have finished.
+
+A *launch* begins when the user submits or resumes the job, and its attempts are those after `job.launched_after`. An
+attempt's `first_step` is None until it has started, and 0 if it counts as started without having shown a step.
+`spec.torchrun` is set if the job was given as a torchrun command line.
 """
 
 from functools import partial
@@ -44,7 +53,11 @@ SHORTAGE: Final = "shortage"
 
 
 def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
-    """Return whether to wait for more than `node_count` nodes, which happens only before a launch's first attempt."""
+    """Return whether to wait for more than `node_count` nodes, which happens only before a launch's first attempt.
+
+    Agents that start together join at different times, and an elastic job would have to restart to grow. Since V7, a
+    launch that takes over an unfinished job waits too.
+    """
     job = context.job
     most = context.spec.nodes_max
     is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
@@ -59,6 +72,7 @@ def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
 
 
 BACKOFF = "backoff"
+"""The timer for the delay before a restart."""
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
 """Message suffixes for the in-memory tiers."""
 
@@ -69,11 +83,11 @@ def try_to_start(context: EventContext) -> None:
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return
 
-    waits = describe_stray_nodes(job)
-    if not waits and job.current is not None and not job.current.down:
-        waits = describe_active_nodes(job)
-    if waits:
-        context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
+    busy_nodes = describe_stray_nodes(job)
+    if not busy_nodes and job.current is not None and not job.current.down:
+        busy_nodes = describe_active_nodes(job)
+    if busy_nodes:
+        context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(busy_nodes)}")
         return
 
     before = job.current.nodes if job.current is not None else ()
@@ -82,6 +96,7 @@ def try_to_start(context: EventContext) -> None:
     if cannot_restart and all(member.leaving_in_s is not None for member in members(job)):
         leaving = f"all nodes of the job are leaving ({', '.join(before)})"
         conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
+        # Before V8, the job ended here without writing its snapshot to disk.
         persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
         return
 
@@ -89,7 +104,8 @@ def try_to_start(context: EventContext) -> None:
         persist.write_while_waiting(context)
         schedule_readmission(context)
         wait_s = context.spec.placement.wait_s
-        # Under srun the wait is shorter than an exclusion, whose node is not missing.
+        # A node that the job has excluded as suspect is taken back at the READMIT timer. Under srun, the wait for
+        # missing nodes would expire sooner and end the job, so since V3 it does not begin before then.
         readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
         requirement = describe_requirement(job)
         # A scheduler may have resumed the job on an allocation that is within its range, and yet too small.
@@ -107,6 +123,7 @@ def try_to_start(context: EventContext) -> None:
 
 
 def _name_cause(job: Job, incident: Incident) -> str:
+    """Name the cause of a restart. Since V7, it is not called a crash if the ranks have run different code."""
     has_paths = incident.verdict is not None and bool(incident.verdict.paths)
     if has_paths and incident.fault is FaultClass.CRASH and job.policy >= Policy.V7:
         return DIFFERENT_PATHS
@@ -116,12 +133,13 @@ def _name_cause(job: Job, incident: Incident) -> str:
 def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:
     job = context.job
     incident = job.open_incident
-    form = context.spec.torchrun
+    torchrun_form = context.spec.torchrun
+    # The restart is not counted if zrun had ended the attempt on purpose, or is waiting for an outage to end.
     is_free = incident is not None and (incident.fault is FaultClass.REFUSAL or incident.waited)
     if job.attempts and not is_free:
         job.restarts += 1
-    if not job.attempts and form is not None:
-        job.launched_after = form.earlier_attempts
+    if not job.attempts and torchrun_form is not None:
+        job.launched_after = torchrun_form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
 
     if number == 1:
@@ -134,7 +152,8 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         cause = REQUESTED
 
     addresses = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
-    if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
+    # Since V3, the first node is addressed on the network that the other nodes use.
+    if torchrun_form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         addresses = move_first_node(job.nodes[nodes[0]], addresses)
     counts = [count_ranks(job.nodes[name], context.spec) for name in nodes]
     if set(counts) == {context.spec.nproc_per_node}:
@@ -219,9 +238,9 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
 
     # The event may come again, to correct one from before the first step or the resume was known.
     looked_stepless = current.first_step == 0 and event.first_step != 0  # because of slow imports
-    had_warmed_up = current.resumed_step is None and bool(event.resumed_step)
+    is_resume_news = current.resumed_step is None and bool(event.resumed_step)
     is_correction = current.started_at is not None
-    if is_correction and not (looked_stepless or had_warmed_up):
+    if is_correction and not (looked_stepless or is_resume_news):
         return
 
     current.started_at = context.now
@@ -297,7 +316,11 @@ def record_recovery(context: EventContext, origin: str) -> None:
 
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
-    """Leave unknown what only the first step can tell, and the lost steps if the end or the resume was unseen."""
+    """Record the time that the recovery took, and the steps that must be repeated.
+
+    Both stay unknown while a job that has trained before has shown no step yet. The steps also stay unknown if zrun has
+    not seen where the failed attempt ended, or where this one has resumed.
+    """
     ended = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
     if current.first_step == 0 and context.job.best_step:
         return

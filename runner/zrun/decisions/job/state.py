@@ -2,6 +2,10 @@
 
 Only the job state machine modifies it, and it contains no decision logic. Rank heartbeats (phase, step, age) stay in
 the coordinator's node table and never enter the machine.
+
+Start with `Job`, at the end. It has a `Member` for each node, an `AttemptRecord` for each attempt, an `Incident` for
+each fault, and one `BudgetUsage`. Times are *machine time*: seconds since the journal's first event. To *quarantine* a
+batch or sample is to leave it out of later attempts, and that is *lifted* if the error comes all the same.
 """
 
 import math
@@ -118,6 +122,7 @@ class Member:
     stuck: tuple[str, ...] = ()
     """Processes that cannot be killed and may hold GPUs, ports and files."""
     swept: tuple[str, ...] = ()
+    """What dead processes had left behind, and the node has removed."""
     address: str = ""
     peer_port: int = 0
     host: str = ""
@@ -126,6 +131,7 @@ class Member:
     networks: dict[str, str] = field(default_factory=dict)
     """Its network interfaces, each with address and prefix."""
     common: CommonAnswer | None = None
+    """Its answer to the proposal of a step at which all nodes stop or save."""
     gone: str = ""
     """Why it disconnected, or which other job holds it; empty while connected."""
     unfit: str = ""
@@ -136,7 +142,9 @@ class Member:
     """What its GPUs or health command currently report."""
     snapshot: MemoryCopy | None = None
     persisted: Persisted | None = None
+    """The result of its writing a snapshot to disk."""
     disposable: tuple[int, ...] = ()
+    """The steps of the checkpoints that it deletes if the job succeeds."""
     order: JobOrder | None = None
     """The desired state last sent, to the agent incarnation `order_boot`."""
     order_boot: str = ""
@@ -227,6 +235,7 @@ class AttemptRecord(_AssignmentCache):
     ignored_checkpoint: bool = False
     """It has trained without the checkpoint that it should have continued from."""
     protection: Protection | None = None
+    """The ranks' report of their kind of loop, of who saves it, and of whether it has resumed."""
     state_refused: bool = False
     """zrun has refused its captured loop, so no state that zrun has saved so far is restored."""
     missing_since_launch: tuple[str, ...] = ()
@@ -234,7 +243,7 @@ class AttemptRecord(_AssignmentCache):
     near_memory_limit: dict[str, int] = field(default_factory=dict)
     """The limits of the containers whose loss would count as an OOM kill; see recovery/container_oom.py."""
     superseded: bool = False
-    """It was already ending when that launch came, so it cannot end the job; see relaunch.py."""
+    """It was already ending when a new launch took over, so it cannot end the job; see relaunch.py."""
     has_newer_save: bool = False
     """The script has finished a checkpoint of a higher step than any before."""
 
@@ -255,7 +264,10 @@ class AttemptRecord(_AssignmentCache):
 
     @property
     def started_over(self) -> bool:
-        """A script with several trainings may repeat a finished one, and still resume the one that was interrupted."""
+        """Whether the attempt has ignored a checkpoint, and has resumed nothing at all.
+
+        A script with several trainings may repeat a finished one, and still resume the one that was interrupted.
+        """
         has_loaded = self.protection is not None and self.protection.has_loaded
         return self.ignored_checkpoint and not (self.resumed_step or has_loaded)
 
@@ -346,7 +358,7 @@ class BadLossRecord:
     at: float
     loss: BadLoss
     repeated_in: int = 0
-    """The attempt that has last reported its course, if any has."""
+    """The last attempt that has reported how the loss went on, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,7 +500,7 @@ class Job:
     script_save: ScriptSaved | None = None
     script_saved_at: float = 0.0
     script_origin: str = ""
-    """`ScriptSave.origin`, which only the attempt that has read it reports."""
+    """The checkpoint from before the job with which the script began, if any."""
     best_saved_step: int = 0
     """The highest step of a checkpoint that the script has finished."""
     save_failures: list[dict[str, Any]] = field(default_factory=list)

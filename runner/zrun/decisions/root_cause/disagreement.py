@@ -5,6 +5,10 @@ peer. Any of the ranks may have the bug, so the verdict lists them all, in group
 selects the restart budget.
 
 In the arguments below, `stall` is the hang detector's suspicion, and `roll` has the ranks' positions at a failure.
+
+`roll.because` is set only if the ranks' collectives do not match. A `RankPath` is one group of ranks at the same place,
+such as `rank 0 in all_reduce at train.py:20`. `weigh` tells a rank's own error (CAUSE) from one that only reports a
+lost peer (ECHO), and from an end that zrun has caused (OURS).
 """
 
 from collections.abc import Sequence
@@ -54,7 +58,12 @@ def attribute_to_paths(
 
 
 def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled | None) -> bool:
-    """Return whether the verdict's hang or failure is only the symptom of different paths."""
+    """Return whether the verdict's hang or failure is only the symptom of different paths.
+
+    A hang is such a symptom after mismatched collectives, an early exit or a proved deadlock. A crash is one if a rank
+    has exited early, if DDP has raised while other ranks are in a collective, or if a mismatch has led to an abort or a
+    lost peer. A failure that a leak explains (`growth`) never is.
+    """
     failure = verdict.failure
     has_mismatch = roll is not None and bool(roll.because)
     if failure is not None and failure.growth is not None:

@@ -1,4 +1,8 @@
-"""Formats a verdict's headline and its supporting reasons."""
+"""Formats a verdict's headline and its supporting reasons.
+
+A failure with a negative `rank` belongs to a node or its torchrun, not to a rank. A failure's *weight* is its category,
+from a likely cause to an ECHO, which only reports a lost peer; see classify.py.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -134,7 +138,11 @@ def _shorten_error(headline: str, failure: Failure) -> str:
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
-    """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call."""
+    """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call.
+
+    The *roll call* is the hang detector's summary, such as `3 of 4 ranks in all_reduce #17; rank 2 missing (phase
+    step)`. Its end becomes `(phase step, at train.py:52)`. The *sides* are one rank of each party to a deadlock.
+    """
     text = suspicion.roll_call
     lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
     calls = {failure.rank: find_call(failure) for failure in failures} | suspicion.calls

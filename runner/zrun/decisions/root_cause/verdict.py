@@ -3,6 +3,17 @@
 When one rank dies, the others soon fail too. classify.py weighs each failure, and the earliest of those with the best
 weight is the cause. A suspected hang takes precedence unless that failure explains it. If all failures are secondary, a
 lost node or an absent rank is blamed. formatting.py words the result.
+
+The weights are, from the best to the worst:
+
+    CAUSE   an error of the rank's own
+    EARLY   an exit with code 0 while the other ranks continued
+    WEAK    usually a consequence, such as a SIGTERM
+    ECHO    a secondary failure, which only reports a lost peer or a timeout
+    OURS    zrun has ended the rank
+
+A failure with a negative `rank` belongs to a whole node. Its `noticed` describes an exception that the script had
+caught in the same step.
 """
 
 from collections.abc import Iterable, Sequence
@@ -71,6 +82,7 @@ def find_root_cause(
     """
     ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
     best = ordered[0] if ordered else None
+    # Only the first three weights can prove a cause.
     proof = best if best is not None and weigh(best) <= Weight.WEAK else None
 
     if suspicion is not None and not suspicion.cleared and not _explains(proof, suspicion, ordered):
@@ -105,11 +117,11 @@ def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Fa
         return True
     if suspicion.kind == "early-exit" and weigh(proof) is Weight.CAUSE:
         return True
-    acted = any(
+    has_ended_suspect = any(
         failure.rank in suspicion.ranks and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
         for failure in failures
     )
-    return not (suspicion.provable or acted)
+    return not (suspicion.provable or has_ended_suspect)
 
 
 def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
@@ -120,10 +132,11 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
 
     if suspect is not None and noticed:
         suspect = replace(suspect, kind=FailureKind.HUNG, where=suspicion.where or suspect.where)
+    # The host of a stalled GPU has run ahead, so its batch and collective are no evidence.
     if suspect is not None and suspicion.on_device:
         suspect = replace(suspect, batch=None, collective=None)
     if suspect is not None and suspicion.sides and suspicion.ambiguous:
-        suspect = replace(suspect, batch=None)  # it may be the healthy side's
+        suspect = replace(suspect, batch=None)  # in a deadlock or mismatch, this rank may be the healthy party
 
     is_early_exit = suspicion.kind == "early-exit"
     others = [failure for failure in failures if failure.rank not in suspicion.ranks]

@@ -2,6 +2,8 @@
 
 This is the only code that arbitrates between jobs, and it is stateless. It offers nodes, and each job's state machine
 decides whether to use them. No resource is offered to two jobs, so two jobs can never start on it.
+
+A *claim* here is a job's `ResourceRequest`. `Devices` are the indexes of its GPUs on one node, or None for all of them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -152,7 +154,13 @@ class _Allocator:
 
 
 class _Reservation:
-    """The first waiting job's reservation. Later jobs may take only what leaves it enough once earlier jobs end."""
+    """The first waiting job's reservation. Later jobs may take only what leaves it enough once earlier jobs end.
+
+    For example, job A runs on two of four nodes, and job B waits for three. A later job may take one of the two free
+    nodes, since three remain for B when A ends. The other free node is then reserved.
+
+    `_left` is therefore the capacity as it will be once the earlier jobs have ended: only later jobs are deducted.
+    """
 
     def __init__(
         self, claim: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]

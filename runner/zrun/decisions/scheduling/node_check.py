@@ -5,6 +5,12 @@ passed. A node is blamed only if another passed the same test, so a misconfigura
 
 A pair that passes also measures its bandwidth. The nodes of a slow pair get new partners too, which shows which of them
 is slow. That is only reported.
+
+For example, (a, b) passes and (c, d) fails, so the second round tests (a, c) and (b, d). If only (b, d) fails, d is
+faulty. If both pass, the link between c and d is.
+
+A node's `CheckOutcome` has the `stage` at which its test ended: startup, compute, all-reduce, or done if it passed. The
+functions up to `evaluate` plan and judge the rounds. `Check`, at the end, runs them over time.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -116,7 +122,7 @@ def _in_slow_pairs(results: Sequence[PairResult]) -> list[str]:
 
 
 def _needs_all_pairs(nodes: Sequence[str], results: Sequence[PairResult]) -> bool:
-    """Among three nodes, only one pair is without the slow node, and it may be any."""
+    """Return whether to measure every pair. Of three nodes, only one pair lacks the slow node, and it may be any."""
     return len(nodes) == 3 and any(result.bytes_per_s for result in results)
 
 
@@ -188,14 +194,18 @@ class PairTest:
         return now - max(self.reducing.values()) if len(self.reducing) == len(self.nodes) else None
 
     def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
-        """Set the result once no further answer can change it."""
+        """Set the result once no further answer can change it.
+
+        A node that has not answered shares its partner's failure if it is in the all-reduce. Otherwise it is awaited
+        until the deadline, unless it has disconnected or its partner could not even start the test.
+        """
         awaited = [node for node in self.nodes if node not in self.outcomes]
         failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
-        void = failure is not None and failure.stage == "startup"
+        has_not_started = failure is not None and failure.stage == "startup"
 
         if failure is not None and self.reducing.keys() >= set(awaited):  # the other waits for a partner that is gone
             missing = CheckOutcome("all-reduce", failure.error)
-        elif awaited and not void and now < self.deadline and all(map(is_present, awaited)):
+        elif awaited and not has_not_started and now < self.deadline and all(map(is_present, awaited)):
             return
         else:
             missing = _NO_ANSWER

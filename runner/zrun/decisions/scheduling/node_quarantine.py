@@ -2,6 +2,9 @@
 
 This cluster-wide state changes only through journaled events, so it survives a coordinator restart. It stores token
 digests, never tokens.
+
+No job starts on a node in *quarantine*. Each fault that a node causes is a *strike*, and `closed` says whether it has
+had too many. A *join token* admits one new agent to the cluster, and `refusal` and `invited` check it.
 """
 
 from dataclasses import dataclass, field

@@ -41,6 +41,13 @@ class DataWaitDetector:
 
     The wait must also be high on most ranks: a few that hold up the others are stragglers. The finding is withdrawn
     once both waits are below half the threshold.
+
+    After 200 s of training, for example, `look` compares these readings:
+
+        0 s                  100 s               150 s              200 s
+        origin               first -- earlier -- middle -- later -- last
+
+    Waits of 30 % and 32 % in the two halves are reported. 60 % and 30 % are not, because the wait is still falling.
     """
 
     def __init__(self) -> None:
@@ -62,6 +69,7 @@ class DataWaitDetector:
             return []
         self._readings.append(last)
 
+        # The accounts do not count epochs, so a notable wait for the workers stands for the start of one.
         begins_epoch = latest.share(Part.WORKERS) >= MIN_SHARE / 2
         if begins_epoch:
             self._epoch_starts.append(last)

@@ -1,4 +1,9 @@
-"""Finds that saves block a job's training for much of its time."""
+"""Finds that saves block a job's training for much of its time.
+
+It reads a rank's `Account`, the running totals of its steps and of where its time has gone. `since` gives what was
+spent between two readings. A job that saves for 10 s after every 90 s of training is reported after its second save,
+with a share of 10 %.
+"""
 
 from typing import Final
 
@@ -36,6 +41,7 @@ class SlowSaveDetector:
             return []
         self._last = account
 
+        # The cycles begin after the first save, and begin again after a much longer one.
         if latest.parts_s[Part.SAVE] > _UNLIKE * self._first_save_s:
             self._origin = account
             self._first_save_s = latest.parts_s[Part.SAVE]

@@ -1,4 +1,9 @@
-"""Finds that a whole job has become lastingly slower, since which step, and which part of its time has grown."""
+"""Finds that a whole job has become lastingly slower, since which step, and which part of its time has grown.
+
+It reads the ranks' mean `Account`, the running totals of their steps and of where their time has gone. Speeds are
+compared as *levels*, the logarithms of the time per step, so that a difference of levels is a ratio of times. If steps
+usually take 100 ms, a slowdown is reported from 130 ms on, and is withdrawn below 115 ms.
+"""
 
 import math
 from collections.abc import Sequence
@@ -108,6 +113,11 @@ class SlowdownDetector:
 
 
 def _has_changed(earlier: Sequence[float], recent: Sequence[float]) -> bool:
+    """Return whether the recent levels differ from the earlier ones, in either direction.
+
+    The medians must differ by MIN_FACTOR, nearly all recent windows must be closer to the new median than to the old
+    one, and the difference must be several times its standard error.
+    """
     usual = median(earlier)
     change = median(recent) - usual
     if abs(change) < math.log(MIN_FACTOR):
@@ -134,7 +144,10 @@ def _first_changed(levels: Sequence[float], usual: float, now: float) -> int:
 
 
 def _step_of_change(windows: Sequence[_Window], usual_s: float, now_s: float) -> int:
-    """Return the first step at the new speed, from how many such steps the time of these windows holds."""
+    """Return the first step at the new speed, from how many such steps the time of these windows holds.
+
+    If steps have gone from 1 s to 2 s, and ten steps took 13 s, the last three were at the new speed.
+    """
     steps = sum(window.spent.steps for window in windows)
     seconds = sum(window.spent.steps * math.exp(window.level) for window in windows)
     changed = min(steps, max(0.0, (seconds - steps * usual_s) / (now_s - usual_s)))

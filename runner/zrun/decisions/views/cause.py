@@ -1,4 +1,11 @@
-"""Words a fault for the verdict: one plain sentence, and the reasons that add to it. Neither has ids or counters."""
+"""Words a fault for the verdict: one plain sentence, and the reasons that add to it. Neither has ids or counters.
+
+An example is `rank 2 hung in the data loader, while others waited in all_reduce`. If no sentence here fits, the
+incident's headline is used.
+
+`gather` (advice/evidence.py) says what went wrong and in which phase. `verdict.alike` has the ranks that share the root
+cause, and `verdict.paths` is set if the ranks have run different code. `stall` is the hang detector's suspicion.
+"""
 
 import re
 from typing import Final
@@ -110,6 +117,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
         return None
     if verdict.rank is None or stall.kind not in _ABSENT:
         return f"the job hung: {_without_ids(incident.headline)}"
+    # After a long hang, the incident's headline is the verdict's followed by "; ended after ...".
     duration = incident.headline.removeprefix(verdict.headline) if verdict.headline in incident.headline else ""
     return f"{who} hung{_describe_absence(stall, evidence)}{duration}"
 

@@ -1,4 +1,14 @@
-"""Splits the time that an incident cost into consecutive parts. None means unknown."""
+"""Splits the time that an incident cost into consecutive parts. None means unknown.
+
+    From                           To                              Part
+    the fault                      the incident's `opened_at`      detection
+    there                          `stood_s` later                 waiting, for a suspected hang to resolve
+    there                          the attempt's `ended_at`        teardown
+    there                          the next one's `ordered_at`     waiting, for the backoff and for nodes
+    there                          the next one's `started_at`     set-up, restore and first step
+
+The time to repeat the lost steps is an estimate, and comes on top.
+"""
 
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.views.schema import IncidentCost

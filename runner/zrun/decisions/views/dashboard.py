@@ -2,6 +2,9 @@
 
 They hold the same information as the status object, but stay cheap at 10,000 ranks: ranks are encoded as bytes
 (rank_grid.py), and details that grow with the world size are fetched on demand.
+
+A *row* is one rank's packed heartbeat, and a *block* holds the rows of one node. A *mirror* is the copy of a node's
+snapshot on its neighbour. `standstill` says since when the job has made no progress.
 """
 
 import math
@@ -136,6 +139,7 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
         None,
     )
 
+    # A group takes the fields of ExitStatus from its first rank. `not cause` in the key sorts the root cause first.
     shared = ExitStatus.__annotations__
     groups: dict[tuple[Any, ...], ExitGroup] = {}
     for end in rank_exits_view(attempt, decisive):

@@ -2,6 +2,13 @@
 
 Goodput is the share of the time since submission that went into steps that were not lost. The job records its time in
 each stage. Hangs, saves and steps that a restart had to repeat are then subtracted from the time in RUNNING.
+
+For example, an attempt starts for 20 s, and runs 100 steps in 100 s. It fails, and 10 s later the next one continues
+from step 80, for 70 s. Of these 200 s, 80 + 70 were productive, so the goodput is 0.75.
+
+Time without progress has two sources, of which the longer counts for each attempt. A hang's incident has the time until
+its detection (`detected_s`) and the wait after that (`stood_s`). A *standstill* is a span without progress that
+standstill.py has seen, even if no hang was suspected. `saves` has the seconds for which saves blocked each attempt.
 """
 
 from collections.abc import Iterator, Sequence
@@ -65,6 +72,7 @@ def time_by_cause(
     saving = _total_saving_s(job, saves)
     productive = _total_productive_s(job, end, completed, standstill, saves)
 
+    # So far, "train" is all the time in RUNNING. Each of these causes takes its part out of that.
     for cause, seconds in (
         ("hang", hung),
         ("unseen", unseen),

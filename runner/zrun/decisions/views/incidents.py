@@ -1,4 +1,11 @@
-"""Builds the JSON views of an incident: root cause, secondary failures and cost."""
+"""Builds the JSON views of an incident: root cause, secondary failures and cost.
+
+An incident has up to two sources, and most fields prefer the first. `verdict.failure` is the record of the rank that
+caused it. `suspected` is the hang detector's report, whose *roll call* says which ranks wait in which collective.
+
+`incident.suspicion` is true as long as a hang is only suspected. A failure's `growth` is a leak that has led to it. The
+failing line is then arbitrary, and is left out.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
@@ -127,7 +134,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
 def _after_step(job: Job, failure: Failure) -> int | None:
     """Return the last completed step, if the rank failed outside its steps.
 
-    `completed_step` is from the rank's end. By then, an exception from within a step may have left the loop.
+    `after_step` was taken at the exception, and `completed_step` at the rank's end. By then, an exception from within a
+    step may have left the loop, so `completed_step` is not used for such an exception. Before V8, it was.
     """
     if job.policy >= Policy.V8 and failure.exception and failure.phase in {"first_step", "step"}:
         return failure.after_step
@@ -196,9 +204,10 @@ def _stall_of_culprit(incident: Incident) -> Suspected | None:
 
 
 def _collective(incident: Incident) -> str | None:
-    """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups.
+    """Return the collective to show with the root cause, such as `all_reduce #17`.
 
-    If a suspect has then failed outside any collective, the roll call's is only the one in which the others waited.
+    The hang detector's number is preferred, because it counts within the process group, while a rank counts those of
+    all its groups. None is shown if a suspect has gone on to fail outside any collective: only the others were in one.
     """
     verdict = incident.verdict
     failure = verdict.failure if verdict is not None else None

@@ -1,4 +1,9 @@
-"""Words the answer of `find_resume_point` for the status object, the verdict and the dashboard."""
+"""Words the answer of `find_resume_point` for the status object, the verdict and the dashboard.
+
+That answer is a `ResumePoint`: zrun's state, the script's checkpoint, or the start, with the `Obstacle` to a resume. A
+live job has up to three answers. After a rank's failure, the newest snapshot is there. After the loss of a node, only a
+snapshot with a *mirror* is, which is its copy on a neighbouring node. After the loss of all nodes, only the disk is.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -46,6 +51,7 @@ def resume_point_view(
     if not is_live and point.obstacle is Obstacle.NOT_SAVED_YET:
         point = replace(point, advice="")  # a stored status is read when no coordinator could order a save
 
+    # In their `protection`, the ranks report what a resume would not restore, and how long it would read data again.
     reread_s = 0
     protection = next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None)
     if protection is not None and point.source is not ResumeKind.START:

@@ -26,6 +26,10 @@ class SaveTime:
         self._saving_since: float | None = None
 
     def look(self, now: float, attempt: int, accounts: Iterable[Account], *, is_saving: bool, is_stalled: bool) -> None:
+        """Update the attempt's seconds. `accounts` are the ranks' running totals of where their time has gone.
+
+        A total grows only when a save ends. If it has grown and the ranks are still saving, another save has begun.
+        """
         finished_s = max((account.parts_s[Part.SAVE] for account in accounts), default=None)
         if finished_s is None:
             return

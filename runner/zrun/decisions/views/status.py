@@ -1,6 +1,14 @@
 """Builds the status object, verdict and job summary from a job's state and its ranks' latest rows.
 
 These pure functions feed the HTTP API, the command line and verdict.json. The result types are in schema.py.
+
+Start with `job_view` and `verdict_view`, which share `_outline`. They combine the journaled `Job` with live data:
+
+- `nodes` has each node's latest report, with one *row*, a heartbeat, for each rank.
+- `standstill` says since when the job has made no progress, and `saves` for how long saves have blocked each attempt.
+- `past` caches the views of old attempts and incidents.
+
+*Machine time* is the job machine's clock, in seconds. The module also words the verdict's advice, in `next_step`.
 """
 
 import math
@@ -124,6 +132,7 @@ class LiveNode:
     phase_names: Mapping[int, str] = field(default_factory=dict)
     """Rank -> name of the script's own phase it is in."""
     standings: Standings = field(default_factory=dict)
+    """Each stalled rank's newest collective in each of its process groups."""
     warnings: Sequence[str] = ()
     left_behind: Sequence[str] = ()
     host: str = ""
@@ -140,7 +149,9 @@ class LiveNode:
     accounts: Mapping[int, Account] = field(default_factory=dict)
     """The time accounts of the newest attempt, by rank."""
     missing_mirror: str = ""
+    """Why this node has no usable copy of its neighbour's snapshots; empty if all is well."""
     mirrored_step: int = 0
+    """The step of the neighbour's snapshot that this node holds, or 0."""
 
 
 Nodes = Mapping[str, LiveNode]
@@ -326,7 +337,11 @@ def fatal_incident(job: Job) -> int | None:
 
 
 def next_step(job: Job) -> str | None:
-    """Return what the user should do next, or None if that is a plain `zrun resume`."""
+    """Return what the user should do next, or None if that is a plain `zrun resume`.
+
+    The advice for the failure comes first, followed by how to continue. `spec.torchrun` is set if the job was given as
+    a torchrun command line, and `for_torchrun_form` rewords the advice for such a job.
+    """
     hint = _failure_hint(job)
     if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
         return hint

@@ -1,4 +1,8 @@
-"""Replaces an unhealthy or persistently slow node of a running job, after saving at a common step."""
+"""Replaces an unhealthy or persistently slow node of a running job, after saving at a common step.
+
+The old node is *excluded*, so that the next attempt takes an idle one in its place. machine.py calls `drain_nodes`
+after every event of a running job. `replacements_wanted` says how many idle nodes the job could use for this.
+"""
 
 from zrun.core.states import FaultClass
 from zrun.decisions.events import StragglersChanged
@@ -75,6 +79,7 @@ def _unhealthy(job: Job) -> dict[str, str]:
 
     A job that has never saved would lose all its work, so it runs for as long as it can.
     """
+    # A script that `obeys` saves when zrun asks it to.
     saves = job.checkpoints or (job.script_save is not None and job.script_save.save.obeys)
     restartable = saves and job.spec is not None and job.spec.restart.policy != "never"
     return unhealthy_members(job) if restartable else {}

@@ -3,6 +3,14 @@
 A *strike* counts a fault toward a node's quarantine (scheduling/node_quarantine.py). A *node check* tests the nodes and
 their links (scheduling/node_check.py). To request one, the job sets a timer that holds the next attempt back. The
 coordinator then runs the check, and its result arrives as a `NodesChecked` event.
+
+    Check               Started by               Result handled by         A faulty node is
+    after a hang        `request_node_check`     `handle_nodes_checked`    struck, and left out if possible
+    before the start    `request_start_check`    `handle_start_checked`    only reported
+    of spare nodes      the coordinator          `handle_spares_failed`    struck and left out
+
+A *spare* is an idle node that is kept to replace a lost one. Before policy V2, an incident led to no strike or check
+here.
 """
 
 from dataclasses import replace
@@ -47,9 +55,10 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
         return
 
     of_node = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
+    # A `fenced` node was cleared by its scheduler, which is no fault of the node.
     lost = [node for node in incident.lost_nodes if (of_node or job.nodes[node].silent) and not job.nodes[node].fenced]
     if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
-        lost = []  # every process was lost at once, which points to no node
+        lost = []  # every process was lost at once, which points to no node; before V4, all were struck
     crashed = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
     broken = find_broken_nodes(incident)
 
@@ -69,6 +78,7 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
 
     if suspected is None:
         return not names_culprit(verdict)
+    # The suspects are only candidates, and are on several nodes.
     spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
     return spread or suspected.kind == "communicator-error"
 

@@ -6,6 +6,20 @@ expires, and for a single-node job not even then; see `restart.fence`.
 The rules mirror the agents' own. An agent that loses the coordinator stops its ranks if a peer still reaches the
 coordinator or does not respond. If all nodes fall silent together, they may be behind a failed switch, still reach each
 other and correctly continue training. Ranks that complete collectives together renew their leases too; see leases.py.
+
+A *member* is a node of the latest attempt. These words say what is known about one:
+
+    fresh      it has reported since this coordinator started
+    gone       its agent has disconnected, so its lease is running out
+    silent     its lease has expired
+    excused    it is silent, but so are all members
+    extended   its ranks may still be completing collectives with the others
+    fenced     a scheduler has killed everything on it
+    lost       it is silent, and the job may go on without it (`is_lost`)
+    down       it is lost, or has reported that its workers are gone (`is_down`)
+
+The handlers of events come first, and the questions about nodes follow. Last is `classify_silence`, with which the
+coordinator decides whether to send a `NodeSilent` event.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,6 +39,7 @@ RECONNECT_S: Final = 10.0
 """How long agents may take to reconnect to a restarted coordinator."""
 RECONNECT: Final = "reconnect"
 LEASE: Final = "lease:"
+"""Followed by a node's name, the timer of that disconnected node's lease."""
 _MAX_DESCRIBED: Final = 8
 DEAD: Final = frozenset({Doing.IDLE, Doing.FINISHED})
 """Node states in which no process of the job is alive."""
@@ -286,6 +301,7 @@ def is_down(job: Job, node: Member) -> bool:
     if job.current is None or not node.fresh or node.silent or node.doing not in DEAD:
         return False
     assignment = job.current.assignment_of(node.name)
+    # An idle agent that has not `seen` the attempt's order yet may still receive it and start ranks.
     return assignment is None or node.boot != assignment.boot or node.seen >= job.current.number
 
 
@@ -360,7 +376,7 @@ def _describe_state(node: Member) -> str:
 
 
 RECENT_CONTACT_FRACTION: Final = 0.5
-"""A fraction of the lease. A peer with such recent contact told the silent node so while it was deciding."""
+"""If a peer had contact within this fraction of a lease, the silent node cannot have taken the coordinator for down."""
 
 
 class Silence(Enum):

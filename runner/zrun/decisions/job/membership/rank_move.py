@@ -2,6 +2,11 @@
 
 If the failure follows the ranks, the node is taken back and the data or code is blamed as usual. If the job gets past
 the step that failed twice, the fault was the node's.
+
+For example, two attempts crash on node a at step 50, with the same signature (`same_as`). restart_policy.py gets a move
+from `propose_move`, which is kept in `job.spent.move`, and the third attempt uses node b instead. If that fails in the
+same way, `check_failure_followed` takes node a back. If it completes step 50, `check_failure_stayed` gives node a a
+*strike*, which counts toward its quarantine.
 """
 
 from typing import Final
@@ -22,6 +27,7 @@ _MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, Fault
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
     """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
+    # Both attempts must have followed the user's latest launch or resume. Before V2, ranks were never moved.
     if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
         return None
 
@@ -33,11 +39,12 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
         return None
 
     if growth_of(verdict) is not None:
-        return None  # it would grow on any node
+        return None  # a leak would occur on any node
     if _sole_culprit(earlier) != node or earlier.verdict.same_as != verdict.same_as:
         return None
 
     step = _failed_step(incident)
+    # The node has failed at the same step again, or has got no further than an earlier attempt.
     reproducible = step == _failed_step(earlier) or attempt.completed <= attempt.best_before
     # A job that still advances is not worth moving if that would discard its only snapshots.
     if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):

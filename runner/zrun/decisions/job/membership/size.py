@@ -4,6 +4,10 @@ zrun's own state loads on any number of ranks, but a script's checkpoint may not
 checkpoint only if zrun's state is recent enough to stand in for it. The ranks choose their source by the same rule.
 
 A stream that each rank reads for itself has no position on another number of ranks, so its job keeps its size too.
+
+For example, a job for 2 to 4 nodes of 8 ranks has only a checkpoint that loads on 32 ranks. After losing a node, it
+waits for a fourth instead of shrinking. The ranks report such a number as `save.ranks` for a checkpoint, and as
+`protection.ranks` for a stream. 0 means that any number will do.
 """
 
 from msgspec import structs
@@ -30,6 +34,7 @@ def _nodes_for_stream(job: Job) -> int | None:
         return None
 
     nodes = _count_nodes(spec, reader, reader.protection.ranks)
+    # `--fresh` discards what the attempts before this launch have left.
     is_discarded = job.fresh and reader.number <= job.launched_after
     has_position = job.script_save is not None or _find_state_step(job, nodes) > 0
     if is_discarded or not has_position or not spec.nodes_min <= nodes <= spec.nodes_max:
@@ -53,6 +58,7 @@ def _nodes_for_checkpoint(job: Job) -> int | None:
         return None
 
     state_step = _find_state_step(job, nodes)
+    # zrun's state stands in for the checkpoint if it is at most `expendable_steps` older.
     if state_step and saved.save.step - state_step <= saved.save.expendable_steps:
         return None
     return nodes
