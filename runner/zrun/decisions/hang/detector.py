@@ -80,7 +80,7 @@ class _RankHistory:
     """A rank's state at the previous check."""
 
     step: int = 0
-    first: int = 0
+    first_step: int = 0
     """Its first step in this attempt, or 0 before that."""
     phase: Phase = Phase.BOOT
     phase_age_s: float = 0.0
@@ -186,7 +186,7 @@ class HangDetector:
         self._reported_at = 0.0
         self._suspended = False
         self._resumed_at = -math.inf
-        self._first = self._newest = 0
+        self._first_step = self._learned_step = 0
         """The attempt's first step, and the newest step that `is_well` has learned from."""
         self._debugged_step = -1
         """The latest step with a debugger prompt. Its duration, reported during the next step, is not learned."""
@@ -196,21 +196,21 @@ class HangDetector:
 
         Call this only when all ranks are in a step. `quiet_s` is their longest reported time without progress.
         """
-        self._first = self._first or min((history.first for history in self._ranks.values()), default=0)
-        if self._active is not None or self._suspended or not self._first or self.is_warming_up(step):
+        self._first_step = self._first_step or min((history.first_step for history in self._ranks.values()), default=0)
+        if self._active is not None or self._suspended or not self._first_step or self.is_warming_up(step):
             return False
         if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
             return False
 
-        if step > max(self._newest, self._debugged_step + 1):
-            self.limits.record_step(max(step_s, quiet_s), step - self._first)
-            self._newest = step
+        if step > max(self._learned_step, self._debugged_step + 1):
+            self.limits.record_step(max(step_s, quiet_s), step - self._first_step)
+            self._learned_step = step
         return True
 
     def is_warming_up(self, step: int) -> bool:
         """Return whether the attempt is healthy and `step` is a warm-up step, whose duration is not typical."""
         calm = self._active is None and not self._suspended
-        return calm and self._first > 0 and step <= self._first + WARM_UP
+        return calm and self._first_step > 0 and step <= self._first_step + WARM_UP
 
     def learned(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt's detector."""
@@ -314,14 +314,14 @@ class HangDetector:
         index = 0
         for row in rows:
             history = self._ranks[row.rank]
-            if row.step and not history.first:
+            if row.step and not history.first_step:
                 # The first report may come some steps late, so count from the resume. A loop that zrun can stop at a
                 # step may have resumed without having said so yet, and its first reported step is used instead.
                 is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
-                history.first = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
+                history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
 
-            if row.step > max(history.step, history.first, self._debugged_step + 1):
-                index = max(index, row.step - history.first)
+            if row.step > max(history.step, history.first_step, self._debugged_step + 1):
+                index = max(index, row.step - history.first_step)
                 longest = max(longest, row.step_s)
                 if history.phase is Phase.STEP and self._active is None:
                     longest = max(longest, history.quiet_s)
@@ -352,7 +352,7 @@ class HangDetector:
         if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
             history.active_at = now
 
-        warm = row.step < history.first + WARM_UP
+        warm = row.step < history.first_step + WARM_UP
         limit = self.limits.of(row.phase, warm, own_phase)
         stages = self.stages.get(row.rank, ())
         return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)

@@ -66,7 +66,7 @@ class Limits:
 
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:
         before = learned or LearnedTimings()
-        self._given = watchdog
+        self._watchdog = watchdog
         self._before_s = before.step_s
         self._before_warm_s = before.warm_s
         self._first_s = self._warm_s = 0.0
@@ -101,7 +101,7 @@ class Limits:
 
     def of(self, phase: Phase, warm: bool = False, own: str = "") -> Limit:
         """Return a phase's timeout. `warm` means that the rank is in a warm-up step; `own` names a custom phase."""
-        watchdog = self._given
+        watchdog = self._watchdog
 
         match phase:
             case Phase.BOOT | Phase.SETUP:
@@ -126,7 +126,7 @@ class Limits:
         rows = [
             self.of(phase) for phase in (Phase.SETUP, Phase.FIRST_STEP, Phase.STEP, Phase.EVAL, Phase.SAVE, Phase.EXIT)
         ]
-        configured_s = self._given.phases_s
+        configured_s = self._watchdog.phases_s
         own = sorted({name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*configured_s, ""})
         rows += [Limit(name, seconds, "watchdog.phases") for name, seconds in configured_s.items()]
         return rows + [self.of(Phase.OWN, own=name) for name in own] + [self.of(Phase.OWN)]
@@ -135,7 +135,7 @@ class Limits:
         return max(self._steps, default=self._before_s)
 
     def _step(self, warm: bool) -> Limit:
-        watchdog = self._given
+        watchdog = self._watchdog
         if watchdog.step_s is not None:
             return Limit("step", watchdog.step_s, "watchdog.step")
 
@@ -155,7 +155,7 @@ class Limits:
 
     def _early_step(self, floor: float, warm: bool) -> Limit:
         """Return the step timeout before this attempt has typical timings, capped at `first_step`."""
-        ceiling = _configured_limit("first_step", self._given.first_step_s).seconds
+        ceiling = _configured_limit("first_step", self._watchdog.first_step_s).seconds
         if self._before_s:
             slowest = max(self._before_s, self._before_warm_s)
             least = WARM_FLOOR_S

@@ -69,7 +69,7 @@ class _Allocator:
             _deduct_occupied(claim, self._left)
         self._given = {claim.job: dict(claim.settled) for claim in claims}
         """The nodes that each job has been given so far."""
-        self._first: _Reservation | None = None
+        self._reservation: _Reservation | None = None
         """The reservation of the first waiting job."""
 
     def run(self) -> dict[str, JobAllocation]:
@@ -94,10 +94,10 @@ class _Allocator:
             self._grant(claim, claim.most, free)
             return True
 
-        if self._first is None:
+        if self._reservation is None:
             later = self._claims[self._claims.index(claim) + 1 :]
             reservation = _Reservation(claim, self._capacities, later)
-            self._first = reservation if reservation.is_satisfiable else None
+            self._reservation = reservation if reservation.is_satisfiable else None
         return False
 
     def _free(self, claim: ResourceRequest) -> list[str]:
@@ -116,7 +116,7 @@ class _Allocator:
             left.capacity.closed
             or left.lacks(claim.need)
             or claim.unwanted(node)
-            or (self._first.forbids(claim, node) if self._first is not None else "")
+            or (self._reservation.forbids(claim, node) if self._reservation is not None else "")
         )
 
     def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
@@ -132,7 +132,7 @@ class _Allocator:
             if len(job_nodes) >= most:
                 return
             left = self._left[node]
-            if self._first is not None and self._first.forbids(claim, node):
+            if self._reservation is not None and self._reservation.forbids(claim, node):
                 continue  # the nodes just taken have made this one necessary for the reservation
 
             offered_devices = claim.offered.get(node)
@@ -140,8 +140,8 @@ class _Allocator:
             if offered_devices is not None and set(offered_devices) <= set(left.free):
                 devices = offered_devices
             job_nodes[node] = left.take(claim.job, claim.need, devices)
-            if self._first is not None:
-                self._first.record_allocation(claim, node)
+            if self._reservation is not None:
+                self._reservation.record_allocation(claim, node)
 
     def _explain_wait(self, claim: ResourceRequest) -> str:
         """Explain why suitable nodes are unavailable to the job, grouped by reason."""
