@@ -37,7 +37,11 @@ def is_deleted(path: str) -> bool:
 
 
 def _is_absent(path: Path) -> bool:
-    """A file that cannot be looked up may exist, and so may one whose surroundings this machine does not see."""
+    """Return whether the file has certainly been deleted.
+
+    A checkpoint may be on storage that this machine has not mounted. So a missing file counts as deleted only if the
+    directory two levels above it exists.
+    """
     try:
         path.lstat()
     except OSError as error:
@@ -46,6 +50,8 @@ def _is_absent(path: Path) -> bool:
 
 
 def _drop_deleted(status: dict[str, Any], folder: RunFolder) -> dict[str, Any]:
+    """Return a copy of the status that mentions no deleted checkpoint. Object stores are not asked."""
+
     def is_gone(location: str | None) -> bool:
         return location is not None and "://" not in location and _is_absent(folder.root / location)
 
@@ -74,7 +80,10 @@ def _drop_deleted(status: dict[str, Any], folder: RunFolder) -> dict[str, Any]:
 
 
 def add_disk_use(rows: list[dict[str, Any]], key: str) -> None:
-    """Measure the directory `row[key]`. Unless `disk_exact`, `disk_bytes` is a lower bound; it is None if unknown."""
+    """Add `disk_bytes` and `disk_exact` to each row of a listing, by measuring the directory `row[key]`.
+
+    If the time runs out, `disk_exact` is false and `disk_bytes` is a lower bound, or None if nothing was counted.
+    """
     deadline = time.monotonic() + BUDGET_S
     with ThreadPoolExecutor(16) as pool:
         for row, (size, exact) in zip(rows, pool.map(lambda row: _measure(row[key], deadline), rows), strict=True):

@@ -1,6 +1,9 @@
 """HTTP client for the coordinator's API. Converts error responses to zrun exceptions.
 
 Only commands that contact a live coordinator import this module.
+
+Usually there is one coordinator. If several share a journal, only their *leader* serves. The others, called followers
+or standbys, answer with a *referral*: status 503, with the leader's address in a header.
 """
 
 import json
@@ -33,6 +36,7 @@ class Client:
     def __init__(self, address: str, token: str, *, timeout_s: float = 5.0) -> None:
         self._addresses = address
         self._where = LeaderLocator()
+        """Chooses the address to try: `now` returns it, and `failed` moves on to another."""
         self.token = token
         self._timeout_s = timeout_s
         self._connect()

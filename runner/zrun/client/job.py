@@ -1,4 +1,8 @@
-"""A handle on one job, for Python programs and the commands."""
+"""A handle on one job, for Python programs and the commands.
+
+Most methods talk to the job's coordinator, which `Target` (lookup.py) locates. A job in Slurm's queue has none.
+Whenever Slurm holds a job and speaks for it in place of a coordinator, the raw status has the key `slurm_job`.
+"""
 
 import time
 from collections.abc import Iterable, Iterator
@@ -15,6 +19,7 @@ from zrun.decisions.views.decoding import StatusView, decode_status
 
 POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0
+"""A wait fails after this long if nothing has been running the job since the wait began."""
 _REPLACED_WITHIN_S: Final = 15.0
 """The wait for a job that was live: its agent may be about to start a new supervisor."""
 
@@ -87,6 +92,7 @@ class Job:
 
     def status(self) -> Status:
         raw = self._target.status_json()
+        # A Slurm job may give up its new run and continue an earlier run of the same training. Follow it there.
         if self._target.folder is not None and (successor := slurm_queue.find_successor(self._target.folder)):
             self._bind(Target(successor.job, self.name, successor))
             raw = self._target.status_json()
@@ -133,6 +139,7 @@ class Job:
 
         with self._target.client() as client:
             client.send_command(self.id, "save")
+        # Either zrun commits a checkpoint, or the script writes one in its own format.
         for status in self._poll(timeout, "saved"):
             if saved := [save["step"] for save in _added(before, status, "checkpoints") if save["tier"] != "memory"]:
                 return int(max(saved))
@@ -166,7 +173,11 @@ class Job:
             yield LogLine(line.get("msg", ""), line.get("rank", -1), line.get("attempt", 0), line.get("step"), line)
 
     def _poll(self, timeout: float | None, goal: str) -> Iterator[Status]:
-        """Yield the status repeatedly, across restarts of the coordinator."""
+        """Yield the status repeatedly, across restarts of the coordinator.
+
+        It raises ZrunError once nothing runs the job any more. `goal` is the word for the timeout's message, as in "has
+        not saved".
+        """
         target = self._target
         began = time.monotonic()
         gone_at = began + _GONE_AFTER_S

@@ -1,4 +1,8 @@
-"""Reads and follows the ranks' output, from the run directory or a remote coordinator."""
+"""Reads and follows the ranks' output, from the run directory or a remote coordinator.
+
+`read_logs` first yields the existing lines. To follow a job, it then polls for new ones: locally with a `Follower`,
+which remembers its position in each log file, and remotely with a cursor from the coordinator.
+"""
 
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -95,7 +99,7 @@ def _faults(target: Target, attempts: list[int]) -> list[tuple[int, IncidentSumm
 def _follow(
     target: Target, read_new: Callable[[], list[Line]], poll_s: float, only_attempt: int | None
 ) -> Iterator[Line]:
-    """Yield new lines until the job, or attempt `only`, has finished and its logs are drained."""
+    """Yield new lines until the job, or `only_attempt` if given, has finished and its logs are drained."""
     checked_at = 0.0
     over = False
     while True:

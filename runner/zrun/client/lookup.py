@@ -1,7 +1,17 @@
 """Resolves a JOB argument to its run directory, coordinator and status.
 
-Reads the registry and the run directory, and uses HTTP only if a coordinator should be running. Slurm is asked only
-about a run of a batch job for which no coordinator answers.
+`find` looks the argument up in the *registry*, the user's index of launched runs, and returns a `Target`. The target
+takes the job's status from the first source that applies:
+
+1. verdict.json, if the job has finished.
+2. The coordinator, over HTTP. That is either the run's own (*embedded*) or one that serves many jobs (*standalone*).
+3. The last known status in verdict.json, with an explanation of why no coordinator answers.
+
+A Slurm batch job may yet continue a run that has no coordinator, or that was preempted or has failed. For such a run,
+Slurm is asked too. The resulting `Standing` (slurm_standing.py) amends the status.
+
+Jobs can be nested. In `zrun bash train.sh`, the *command* is a job, and so is each torchrun *launch* in the script. The
+launch's registry entry names the command's job as its `host`.
 """
 
 import fcntl
@@ -105,6 +115,7 @@ class Target:
         if spec["observe"] and not verdict["checkpoints"]:
             return OBSERVED
 
+        # A job that was made from a command line, and not from a job file, is resumed by repeating that line.
         if spec["torchrun"]:
             nodes = spec["nodes_max"]
             resumes_unasked = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
@@ -114,6 +125,7 @@ class Target:
             return (
                 repeat_command(None, nodes) if resumes_unasked else f"to resume it, {repeat_command(self.job, nodes)}"
             )
+        # Without a `submission`, the batch script is the user's own.
         if standing is not None and standing.record["submission"] is None:
             return f"to resume it, {repeat_batch_script(self.job)}"
         return f"resume it with `zrun resume {self.job}`"
@@ -216,6 +228,9 @@ def as_shown(status: StatusView) -> StatusView:
     return shown
 
 
+# --- reaching a run's processes
+
+
 def connect(address: str, *, timeout_s: float = 5.0) -> "Client":
     """Create a client for a standalone coordinator, with the token from the environment."""
     from zrun.client.http import Client
@@ -279,6 +294,9 @@ def coordinator_responds(folder: RunFolder) -> bool:
     except ZrunError:
         return False
     return True
+
+
+# --- finding a job
 
 
 def find(job: str | None, coordinator: str | None = None) -> Target:

@@ -1,4 +1,10 @@
-"""Asks Slurm about the job of a run, and stops a run that no coordinator answers for."""
+"""Asks Slurm about the job of a run, and stops a run that no coordinator answers for.
+
+`look_up` combines two sources into a `Standing`, which says whether the Slurm job may still continue the run. One is
+the run's *record* (slurm.json), which names the Slurm job. The other is the job's *facts*: the fields that `scontrol
+show job` prints, such as `{"JobState": "PENDING", "Restarts": "1"}`. Empty facts mean that Slurm has not answered.
+Slurm purges a job soon after its end, which shows as the state FORGOTTEN.
+"""
 
 import time
 from dataclasses import dataclass, replace
@@ -46,6 +52,7 @@ class Queue:
         return self._local_cluster
 
     def remote_cluster(self, record: SlurmRecord) -> str:
+        """Return the name to pass as `--clusters` for this job, or "" if the job is on the local cluster."""
         return "" if record["cluster"] == self.local_cluster() else record["cluster"]
 
     def forget(self) -> None:
@@ -63,6 +70,7 @@ class Queue:
         since = now
         if last is not None and last.facts.get("JobState") == facts.get("JobState"):
             since = last.unchanged_since
+        # Keep the answer for a tenth of the time that the state has lasted: 30 s after five minutes in the queue.
         interval_s = min(max(QUERY_S[0], (now - since) / 10), QUERY_S[1])
         self._answers[key] = _Answer(facts, since, now + interval_s)
         return facts
@@ -113,7 +121,11 @@ def is_inside(record: SlurmRecord) -> bool:
 
 
 def find_successor(folder: RunFolder) -> RunFolder | None:
-    """Return the unfinished run that the Slurm job continues in place of this one (launch/job_file.py)."""
+    """Return the unfinished run that the Slurm job continues in place of this one (launch/job_file.py).
+
+    That happens when a new run turns out to be the same training as an earlier, unfinished one. Normally there is no
+    successor, and this returns None.
+    """
     job = other_runs.read_match(folder)
     if not job:
         return None
@@ -125,7 +137,10 @@ def find_successor(folder: RunFolder) -> RunFolder | None:
 
 
 def find_whole_job(folder: RunFolder) -> RunFolder:
-    """Return the run of the command that has made this launch in a Slurm job, or else the run itself."""
+    """Return the run of the command that has made this launch in a Slurm job, or else the run itself.
+
+    In `zrun bash train.sh`, the command is one run, and each torchrun in the script is another.
+    """
     if slurm_record.read(folder) is None:
         return folder
     host = next((entry.host for entry in registry.known() if entry.job == folder.job), "")
@@ -152,7 +167,7 @@ def _outlives_failure(folder: RunFolder, standing: Standing) -> bool:
 
 
 def _describe(folder: RunFolder, standing: Standing) -> dict[str, str]:
-    """Return the job's fields, and remember its end."""
+    """Return the job's fields. Its final state is stored in the run directory, because Slurm will forget it."""
     noted = slurm_record.read_end(folder, standing.job)
     facts = {} if noted["is_forgotten"] else QUEUE.describe(standing.record, standing.run_state)
     state = facts.get("JobState", "")
@@ -169,16 +184,23 @@ def _describe(folder: RunFolder, standing: Standing) -> dict[str, str]:
 
 
 def _has_never_started(standing: Standing) -> bool:
-    """Slurm creates the log when it starts the batch script, if the log's folder exists."""
+    """Return whether the job left the queue without running, as shown by its missing log.
+
+    Slurm creates the log when it starts the batch script, if the log's folder exists.
+    """
     log = Path(standing.record["log"])
     return not standing.has_begun and log.is_absolute() and log.parent.is_dir() and not log.exists()
+
+
+# --- stopping a run
 
 
 def stop(folder: RunFolder) -> None:
     """Keep the run's Slurm job from training any further. Raises UnreachableError, and then has changed nothing.
 
-    An allocation is cancelled only if zrun has submitted it and no rank can be saving. In any other, the launch finds
-    the request in the run directory.
+    A job in the queue is cancelled. A job that has an allocation is cancelled only if zrun has submitted it, and its
+    run is yet to begin or has ended, so that no rank can be saving. In every case a stop request is left in the run
+    directory, where a running or later launch finds it.
     """
     QUEUE.forget()
     standing = look_up(find_whole_job(folder))

@@ -1,7 +1,11 @@
-"""The files that tie a run to its Slurm job.
+"""The files in a run directory that tie the run to its Slurm job.
 
-A launch writes slurm.json, under the launch lock. Other commands hold no lock, so each of their notes is a file of its
-own, which names the Slurm job that it is about.
+    slurm.json       names the Slurm job (`SlurmRecord`)
+    slurm-stop       says that `zrun stop` was given
+    slurm-end.json   says how the Slurm job ended (`SlurmEnd`)
+
+A launch writes slurm.json while it holds a lock. Commands such as `zrun stop` hold none, so they write the other two
+files instead of changing the first. Both contain the Slurm job's id, and are ignored once the run has another job.
 """
 
 from contextlib import suppress

@@ -1,6 +1,17 @@
-"""Decides what a run is while no coordinator speaks for it, from its files and from Slurm's word on its job. Pure.
+"""Decides the state of a run that has no coordinator to ask, from its files and from Slurm's description of its job.
 
-A run is live for as long as its Slurm job may continue it. A slurmctld that does not answer has ended nothing.
+In this file, *job* means the Slurm batch job, and *run* means zrun's job inside it. The job *holds* the run for as long
+as it may continue it, and commands then show the run as PENDING. A run that is requeued once passes these phases:
+
+    Slurm's state   verdict.json   phase
+    PENDING         none           WAITING
+    RUNNING         none           STARTING, until zrun begins the run in this allocation
+    RUNNING         RUNNING        ACTIVE
+    RUNNING         PREEMPTED      ENDING
+    PENDING         PREEMPTED      WAITING, and then STARTING and ACTIVE again
+    any             SUCCEEDED      RELEASED
+
+If Slurm does not answer, the job is not assumed to have ended. This code is pure; slurm_queue.py gathers its inputs.
 """
 
 from collections.abc import Mapping
@@ -37,8 +48,9 @@ class Standing:
     """A run and its Slurm job at one moment.
 
     Attributes:
-        run_state: That in verdict.json, which may be from before this Slurm job.
-        facts: The job's fields from scontrol. They are empty without an answer, and None if Slurm has no say.
+        record: The run's slurm.json. Its `submission` is None if the batch script is the user's own.
+        run_state: The state in verdict.json, or "" without that file. It may be from before this Slurm job.
+        facts: The job's fields from scontrol. They are empty without an answer, and None if there was no need to ask.
         is_stopped: `zrun stop` was given for this Slurm job.
         outlives_failure: zrun's batch script carries on after the run's failure, as after a hardware fault.
 
@@ -60,6 +72,7 @@ class Standing:
 
     @property
     def has_begun(self) -> bool:
+        """Whether any allocation of this job has begun the run."""
         return self.record["restarts"] is not None
 
     @property
@@ -75,6 +88,7 @@ class Standing:
 
     @property
     def phase(self) -> Phase:
+        """The job's phase. `zrun stop` releases the run at once, unless its ranks may still be saving."""
         phase = self._phase_of_job()
         may_be_saving = phase in {Phase.ACTIVE, Phase.UNKNOWN} and self.has_begun and self.run_state not in FINAL
         if self.is_stopped and not may_be_saving:
@@ -82,6 +96,7 @@ class Standing:
         return phase
 
     def _phase_of_job(self) -> Phase:
+        # A BatchFlag of 0 means an interactive allocation, which has no batch script to continue the run.
         if self.facts is None or self.slurm_state in ENDED or self.facts.get("BatchFlag") == "0":
             return Phase.RELEASED
         if self.has_begun and self.run_state == JobState.SUCCEEDED:
@@ -92,6 +107,7 @@ class Standing:
             return Phase.RELEASED if self.has_begun and has_given_up else Phase.UNKNOWN
         if self.slurm_state in _IN_QUEUE:
             return Phase.WAITING
+        # An allocation records Slurm's count of restarts when it begins the run. If they differ, this one has not.
         if self.facts.get("Restarts") != str(self.record["restarts"]):
             # A requeued job shows as COMPLETING until its old nodes are free.
             return Phase.WAITING if self.slurm_state == "COMPLETING" else Phase.STARTING
@@ -149,6 +165,7 @@ class Standing:
         return status | changes
 
     def _while_held(self, last: StatusView) -> dict[str, Any]:
+        """Return the fields that override the last known status. A `condition` is displayed in place of the state."""
         is_silent = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}
         parts = [self.describe()]
         if is_silent:

@@ -70,6 +70,7 @@ def journal_files(folder: RunFolder) -> list[Path]:
 
 
 def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
+    """Rebuild a cluster from a temporary copy of the journal. Its clock stands still at the last event."""
     with tempfile.TemporaryDirectory(prefix="zrun-journal-") as temporary:
         try:
             for path in journal_files(folder):

@@ -33,7 +33,10 @@ class ConflictError(UsageError):
 
 
 class Commands:
-    """An embedded coordinator runs one job: it accepts no submissions, and resuming takes a new launch."""
+    """Carries out the API's requests that change jobs: `submit` adds a job, and `execute` passes it a command.
+
+    An `embedded` coordinator was started by a launch for one job. It refuses submissions, and does not resume its job.
+    """
 
     def __init__(self, cluster: Cluster, *, embedded: bool) -> None:
         self.cluster = cluster
@@ -49,9 +52,13 @@ class Commands:
         options: dict[str, Any] | None = None,
         secrets: Mapping[str, str] | None = None,
     ) -> int:
-        """Journal a command and return its event number. Raises ConflictError or UsageError.
+        """Journal the command `what`, such as "stop", and return its event number. Raises ConflictError or UsageError.
 
-        Only `resume` is for a finished job, and takes `secrets`. A live job takes those it lacks for its next attempt.
+        Most commands need an unfinished job. "resume" needs a finished one, and may bring `secrets` and a changed job
+        file in `options["spec"]`.
+
+        "resume" has a second use. A restarted coordinator has lost the secrets, which are never stored. If the request
+        supplies some that an unfinished job lacks, they are kept for its next attempt, and nothing is journaled.
         """
         if what == "resume" and not job.state.over and set(secrets or ()) & set(job.missing_secrets):
             return await self._supply_secrets(job, secrets or {})

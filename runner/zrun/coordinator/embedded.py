@@ -2,6 +2,17 @@
 
 At startup it reads the job from the run directory, journals Submitted if the journal is empty, and applies resume.json
 once. At shutdown it writes the verdict, releases the agents and briefly waits for remaining clients.
+
+The calls come in this order: `begin_embedded` before the journal's replay, `submit_embedded` after it, `forget_resume`
+once those events are committed, and `close_when_over`.
+
+resume.json is the launching command's request to the coordinator. Its keys are optional, and include:
+
+    fresh        ignore existing checkpoints
+    spec         the job's fields, if they have changed
+    step         the step to roll back to
+    relaunched   the run had no final verdict, so it seems to have been interrupted
+    fenced       the name of a system that has killed all of the job's earlier processes
 """
 
 import asyncio
@@ -72,8 +83,10 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
 def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_finished: bool) -> Iterator[Command]:
     """Yield the commands for a launch's resume.json. Apply each to `job` before taking the next.
 
-    A launch that found the job unfinished may be mistaken, because the journal is written before verdict.json. It
-    then resumes the job, unless that has succeeded.
+    An interrupted job goes on by itself. "resume" is needed for a finished job, a rollback or a `changed` job file.
+
+    The journal is written before verdict.json, so a job that the launch took for interrupted may in fact have finished.
+    If it has succeeded, it is not run again unasked.
     """
     options = dict(request)
     relaunched = options.pop("relaunched", False)
@@ -107,6 +120,8 @@ def read_spec(folder: RunFolder, override: Any = None) -> tuple[JobSpec, dict[st
             f"{folder.spec_json} is not a valid job spec: {error}", "`zrun launch FILE` writes it"
         ) from error
 
+
+# --- shutdown
 
 RELEASE_S: Final = 5.0
 """Time for agents to clean up and release the job."""

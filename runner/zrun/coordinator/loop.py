@@ -1,4 +1,8 @@
-"""Runs the cluster on an asyncio loop: delivers journal commits, runs sweeps and fires timers."""
+"""Runs the cluster on an asyncio loop: delivers journal commits, runs sweeps and fires timers.
+
+A *sweep* (timers.py) is one round of the periodic checks. Each job's state machine also has a deadline, at which it
+expects a timer event.
+"""
 
 import asyncio
 import contextlib
@@ -60,7 +64,11 @@ class _Alarm:
 async def run_cluster(
     cluster: Cluster, journal: Journal, embedded: RunFolder | None, lead_lost: Callable[[str], None]
 ) -> AsyncIterator[Sweep]:
-    """Start the journal writer and the sweeps. On exit the sweeps stop; the caller closes the journal."""
+    """Start the journal writer and the sweeps. On exit the sweeps stop; the caller closes the journal.
+
+    `embedded` is the run directory if this coordinator serves a single job, which is then submitted or resumed here.
+    `lead_lost` is called if another coordinator takes the journal over.
+    """
     loop = asyncio.get_running_loop()
     sweep = Sweep(cluster)
     alarm = _Alarm(cluster, sweep)
@@ -76,6 +84,7 @@ async def run_cluster(
     )
 
     cluster.begin()
+    # A job may have finished while no coordinator was running.
     finished = recover_at_startup(cluster)
     last_n = submit_embedded(cluster, embedded, just_finished=finished) if embedded is not None else 0
 

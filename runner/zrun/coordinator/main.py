@@ -1,7 +1,15 @@
 """The coordinator process: opens and replays the journal, then serves agents and clients.
 
-SIGINT and SIGTERM exit with STOPPED_BY_SIGNAL while jobs keep running; SIGTERM first lets stopping jobs save.
-SIGHUP reloads the token and certificate. An embedded one also serves the launches of its job's command.
+`run_coordinator` is the entry point. A `Coordinator` runs in one of three ways:
+
+- *Standalone*, it serves many jobs. If several share a PostgreSQL journal, one *leads* and the others *follow*,
+  which means that they wait to take over.
+- *Embedded*, it is started by a launch, serves that one job, and ends with it.
+- As a *guest*, it runs inside the process of an embedded coordinator, its *host*. If the host's job is a command such
+  as a shell script, each torchrun in that script gets a guest, so that it needs no process of its own.
+
+SIGINT and SIGTERM exit with STOPPED_BY_SIGNAL while jobs keep running; SIGTERM first lets stopping jobs save. SIGHUP
+reloads the token and certificate.
 """
 
 import asyncio
@@ -93,12 +101,13 @@ class CoordinatorConfig:
     outlasts_term: bool = False
     """Ignore SIGTERM. Cancelling a job signals all its processes, but ranks need the coordinator while saving."""
     linger_s: float = 3.0
+    """How long an embedded coordinator still answers clients after its job has finished."""
     open_paths: frozenset[str] = field(default_factory=frozenset)
     """Paths that need no token: the login page's own files."""
     aliases: tuple[str, ...] = ()
     """Further names to accept in the Host header."""
     is_guest: bool = False
-    """It ends before its process does, so its objects must stay collectable."""
+    """A guest ends before its process does, so its objects must not be exempted from garbage collection."""
 
     @property
     def home(self) -> Path:
@@ -254,7 +263,9 @@ class Coordinator:
 
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
         self.changes = ChangeFeed()
+        """Tells the dashboard's streams which jobs have changed."""
         self.gateway = Gateway(self.commands, listener.keys, listener.host, config.open_paths, listener.aliases)
+        """Authenticates and routes requests. It serves agents before the slow FastAPI application is mounted."""
         self._server = listener.server(self.gateway)
 
     async def serve(self, routers: RouterFactories) -> int:
@@ -411,6 +422,9 @@ class Coordinator:
             server.should_exit = True
 
 
+# --- logging
+
+
 def create_logger() -> FilteringBoundLogger:
     """Create the JSON-lines logger on stderr (see `formats.logs.process_log`) and route library errors to it."""
     log = _wrap_logger(BackgroundLogger(sys.stderr))
@@ -433,6 +447,9 @@ class _LibraryLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         self._log.error("library error", why=record.getMessage(), library=record.name, exc_info=record.exc_info)
+
+
+# --- waiting for saves after SIGTERM
 
 
 def running_jobs(cluster: ClusterState) -> list[JobRecord]:

@@ -2,6 +2,9 @@
 
 Outcomes go to messages.jsonl, so a restarted coordinator continues where the last one stopped. Delivery is at least
 once: a message in flight during a crash is sent again.
+
+A launch inside another job's command, such as a torchrun in a shell script, has no URLs. It passes its messages through
+`LaunchMessages` to that outer job, its `notifying_job`, which sends them with its own.
 """
 
 import asyncio
@@ -25,7 +28,7 @@ LAST_S: Final = 20.0
 """Time for the final messages when no other coordinator will follow."""
 LEAVE_S: Final = 1.0
 _INCLUDED_IN: Final = {"bad_loss": "failed"}
-"""A diverged job is as lost as a failed one, but never reaches that state."""
+"""A URL that asks for "failed" gets "bad_loss" too: a diverged job is as lost, but never reaches that state."""
 
 Deliver = Callable[[str, dict[str, Any]], Awaitable[DeliveryResult]]
 
@@ -70,6 +73,7 @@ class Notifier:
     def poll(self) -> bool:
         """Start the deliveries that are due. Returns whether any is in flight."""
         for job in self._cluster.jobs.values():
+            # Compare the end times, because a job may have been resumed and have finished again.
             is_done = job.state.over and self._done.get(job.id, -1.0) == job.state.ended_at
             if is_done or not (job.spec.notify or notifying_job(job)):
                 continue

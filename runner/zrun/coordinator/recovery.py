@@ -1,4 +1,8 @@
-"""Rebuilds the cluster from the journal, saves job states periodically and evicts old jobs."""
+"""Rebuilds the cluster from the journal, saves job states periodically and evicts old jobs.
+
+A *saved state* is a copy of a job's state after some event, which spares a replay all earlier events of that job. It is
+used only if its schema hash, or *shape*, is that of this zrun.
+"""
 
 import functools
 from itertools import islice
@@ -29,6 +33,7 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
         cluster.restore(n, saved_state)
 
     if cluster.scheduler.counted:
+        # This coordinator serves many jobs, so a damaged event must cost only the jobs that it concerns.
         replay_isolating_damage(cluster, journal)
     else:  # an embedded coordinator has no other job to protect, and would submit a forgotten one again
         for entry in journal.replay():
@@ -37,7 +42,11 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
 
 
 def save_due_states(cluster: Cluster, journal: Journal) -> None:
-    """Save the states that are due. Run files are written first, since replay cannot fill in earlier events."""
+    """Save the state of each job that has had many events since its last save, or has finished a while ago.
+
+    A replay adds the lines that a job's events.jsonl lacks, but only for events after the saved state. So the state is
+    queued behind all pending writes to the run directories.
+    """
     if cluster.pipeline.trouble or not cluster.write_queue.done:
         return
     for job in cluster.jobs.values():

@@ -25,12 +25,19 @@ def find_new_deadline(job: JobRecord) -> float | None:
     is_to_save = state.stage is Stage.STOPPING and state.pending_stop is not None and state.pending_stop.how is End.SAVE
     if not is_to_save or state.current is None or job.spec.observe:
         return None
+    # The earlier of two times, where known: the end of a preemption's grace period, and the scheduler's kill.
     deadline = min(filter(None, (state.gone_by, state.current.killed_at)), default=None)
     return None if deadline == job.watch.judged_deadline else deadline
 
 
 def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], reports: Sequence[JobReport]) -> None:
-    """Decide once for each deadline. A scheduler that warns first sets a second, earlier one."""
+    """Journal `save_too_slow` if the snapshot has a better chance than the final save. `rows` are the heartbeats.
+
+    For example, with steps of 20 s and saves of 30 s, the current step, the next one and the save take up to 70 s. That
+    does not fit if 60 s are left.
+
+    Each deadline is judged once. A scheduler that warns before it terminates a job may set a second, earlier one.
+    """
     state = job.state
     watch = job.watch
     deadline = find_new_deadline(job)
@@ -67,6 +74,7 @@ def _has_unsaved_snapshot(state: Job, reports: Sequence[JobReport]) -> bool:
 def _step_s(attempt: AttemptRecord, rows: Collection[RankRow], now: float) -> float:
     """Return the last step's time or the average, whichever is less, so that one slow step costs no save."""
     last_s = max(row.step_s for row in rows)
+    # `started_at` is about the end of the first step, and the current step is unfinished, so neither counts.
     steps = max(row.step for row in rows) - (attempt.first_step or 0) - 1
     if attempt.started_at is None or steps < 1:
         return last_s

@@ -1,6 +1,18 @@
 """Periodic checks: machine timers, silent nodes, hang detection, max_duration and order retransmission.
 
-A sweep runs every SWEEP_S on the cluster's thread.
+One round of them is a *sweep*. It runs four times a second on the cluster's thread.
+
+A node's silence is measured on the *silence clock*, which leaves out this process's own stalls. On that clock, a node's
+entry says when it last reported (`heard`), when its connection ended (`closed`), and when its shim last renewed the
+lease for a stalled agent (`renewed`). A node that stops reporting passes these marks:
+
+    disconnected, or silent for half a lease   it is *quiet*, and each sweep examines it
+    disconnected for RETURN_S                  its jobs get NodeGone
+    silent for a whole lease                   its jobs get NodeSilent
+    silent for IDLE_TIMEOUT_S                  its connection is closed
+    disconnected for GONE_S                    it is forgotten
+
+`job.journaled` says what a job has been told already, so that no sweep repeats an event.
 """
 
 import time
@@ -40,7 +52,7 @@ would delay orders by seconds.
 TIMER_ROUNDS: Final = 10
 """Limit of timer events per job and sweep, in case a bug leaves a deadline in the past."""
 DELETED_AFTER_S: Final = 30.0
-"""Preempting too early is harmless: a workload that still exists resumes its job."""
+"""A waiting Kubernetes job is preempted after this long without a pod. Pods that do return resume it."""
 
 
 class WorkloadWatch:
@@ -141,6 +153,7 @@ class Sweep:
             self._forget(node_entry)
 
     def _send_due_messages(self) -> None:
+        """Repeat the orders that agents have not confirmed, and send the acknowledgements that renew their leases."""
         cluster = self.cluster
         for node in cluster.book.due(cluster.clock.now()):
             cluster.send_order(node)
@@ -184,6 +197,7 @@ class Sweep:
                 cluster.emit(job.id, TimerFired())
 
     def _review_leases(self, quiet: set[str]) -> None:
+        """Extend the leases of quiet nodes that may still train, and declare silent those that are proved dead."""
         for job in list(self.cluster.live.values()):
             with self._lease_errors.job(job.id):
                 for node_entry in review_leases(self.cluster, job, quiet):
@@ -234,7 +248,11 @@ class Sweep:
             cluster.book.forget(node_entry.node)
 
     def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence: float) -> Silence:
-        """Classify a node's expired lease by whether other nodes of its attempt are still reporting."""
+        """Classify a node's expired lease by whether other nodes of its attempt are still reporting.
+
+        If they are, the node is LOST. If all have fallen silent TOGETHER, they may still be training. UNCLEAR leaves
+        the question to a later sweep.
+        """
         current = job.state.current
         assigned = current.nodes if current is not None else ()
         if node_entry.node not in assigned or len(assigned) == 1:
@@ -289,6 +307,7 @@ class Sweep:
 
     def _correct_clock_jump(self) -> None:
         """Compensate for wall-clock jumps so that they do not affect max_duration."""
+        # The computed time of the host's boot stays the same, unless the wall clock is changed.
         booted = self._wall() - self._since_boot()
         jump_s = booted - self._booted
         if abs(jump_s) >= CLOCK_JUMP_S:

@@ -2,6 +2,13 @@
 
 The detector runs only while the attempt should be running and all its ranks report. Inspecting 80,000 ranks
 individually would take most of a core, so large attempts first get a vectorized health check.
+
+The coordinator's periodic checks call `check_job`. Its input is the *rows*, one heartbeat per rank, in the nodes'
+latest reports. A small attempt gets the *full check* each time, in which the detector sees every row. A large one gets
+the *quick check* (`_is_healthy`) once a second, and the full one only if that leaves a doubt or a minute has passed.
+
+The full check also passes the rows to the checks for stragglers and for a stop's deadline. `job.watch` keeps the
+detector between calls, and `job.journaled` says what the journal has already.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,6 +36,7 @@ from zrun.wire.report import JobReport
 
 _Value = TypeVar("_Value")
 
+# A healthy rank has none of the first flags, and all of the second.
 _ODD: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)
 _ORDINARY: Final = int(RowFlag.ALIVE | RowFlag.STEPPING)
 
@@ -109,6 +117,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     # On the silence clock, so that a stall of this process does not make every row look stale.
     age = {rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in nodes.items()}
     names = {rank: name for node in by_node for rank, name in cluster.table.nodes[node].phase_names(job.id).items()}
+    # Which collective each stalled rank has reached in each process group.
     standings = {
         rank: positions for node in by_node for rank, positions in cluster.table.nodes[node].standings(job.id).items()
     }
@@ -116,6 +125,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     _update_detector(detector, job, reports)
 
     events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings=standings, errors=errors)
+    # `detector.standing` is something else: the suspicion that has not been withdrawn.
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
@@ -156,7 +166,11 @@ def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[J
 
 
 def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:
-    """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken."""
+    """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken.
+
+    `event.ranks` are the suspects. In a deadlock or mismatch, `event.sides` has one rank of each party. `paths`
+    describes the different ways that the ranks have taken through the script, for the kinds of hang that have them.
+    """
     incident = job.state.open_incident
     collected = [
         report for report in reports if incident and incident.suspicion and report.collected == incident.number
@@ -187,6 +201,7 @@ def _merge_by_rank(values_of_nodes: Iterable[Mapping[str, _Value]]) -> dict[int,
 
 
 def _is_due(job: JobRecord, now: float) -> bool:
+    """Return whether a large attempt's quick check is due, and if so, start its next interval."""
     due = now - job.watch.quick_checked_at >= QUICK_CHECK_S
     if due:
         job.watch.quick_checked_at = now

@@ -3,6 +3,12 @@
 An agent's first frame, the hello, names its node. The connection then gets a `Link` and two tasks: one passes the
 agent's frames to the cluster, and the other sends what the cluster has queued on the link. Either ends the connection
 when it stops, and the agent connects again.
+
+A node outlives its agents. Each start of an agent has a new `boot` id, which tells a restart from a reconnection. The
+node's `NodeEntry` holds its latest report. Times of contact are taken from `cluster.silence`, a clock that leaves out
+the coordinator's own stalls.
+
+The last section recovers a job's secrets from the agents after the coordinator has restarted.
 """
 
 import asyncio
@@ -89,6 +95,7 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
             f"protocol {hello.protocol}: install the same zrun on both"
         )
 
+    # On Kubernetes, a token may be confined to a workload, which is the pods of one job.
     workload = Workload.of(socket.scope.get(GRANT))
     if workload and not (workload.owns_node(hello.node) and all(map(workload.owns_job, hello.secrets_held))):
         raise ProtocolError(f"this token is valid only for the pods of {workload.name}")
@@ -145,6 +152,7 @@ def join(cluster: Cluster, hello: Hello) -> Link:
     if node_entry is None:
         node_entry = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
     elif node_entry.boot != hello.boot:
+        # The agent has restarted. Journal the progress of the node's jobs before its old report is dropped.
         for name in sorted(cluster.shares.get(node_entry.node, set()) & cluster.live.keys()):
             cluster.record_progress(cluster.live[name])
         node_entry = node_entry.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
@@ -230,6 +238,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
     message = link.reader.read(frame)
     match message:
         case bytes():
+            # A short report that has only the heartbeats, and is still packed.
             cluster.beat(link, message)
         case NodeReport():
             if (message.node, message.boot) != (link.node, link.boot):
@@ -253,6 +262,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
         case Secrets():
             _take_secrets(cluster, link, message)
         case Examined():
+            # The answer belongs to `zrun doctor` or to a node check. Each ignores what it has not asked for.
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
         case Profiled(name, profile):
@@ -320,6 +330,9 @@ async def _close(socket: WebSocket, code: int, why: str) -> None:
             await asyncio.wait_for(socket.close(code, text), CLOSE_WITHIN_S)
 
 
+# --- recovering secrets
+
+
 def _ask_for_secrets(cluster: Cluster, link: Link) -> None:
     """Secrets are never on disk, so a restarted coordinator gets them from agents. Nodes that lack them must wait."""
     for name in link.secrets_held:
@@ -343,6 +356,7 @@ def _take_secrets(cluster: Cluster, link: Link, message: Secrets) -> None:
 
     job.take_secrets(recovered_secrets)
     cluster.log.info("secrets recovered", job=job.id, node=link.node, why="the coordinator restarted")
+    # Send the job's configuration again, now with its secrets, to the agents that lack them.
     for node, other_link in list(cluster.links.items()):
         if message.job not in other_link.secrets_held:
             other_link.configured.discard(message.job)

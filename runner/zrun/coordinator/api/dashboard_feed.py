@@ -1,4 +1,9 @@
-"""Builds the dashboard's data from job state and the latest node reports, without unpacking every rank's row."""
+"""Builds the dashboard's data from job state and the latest node reports, without unpacking every rank's row.
+
+A *row* is one rank's heartbeat in packed form, and a *block* (`NodeRows`) has all rows of one node. They come from the
+node's entry in the cluster's table. There, `job()` is the latest report on a job, `last()` the latest that still had
+rows, and `came` the time at which the node last reported.
+"""
 
 import json
 
@@ -43,6 +48,7 @@ class DashboardFeed:
         return cached
 
     def now(self, job: JobRecord) -> LiveUpdate:
+        """Build the live update: the ranks' progress, the current warnings and the charts' newest point."""
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
         stragglers = [] if job.state.over else job.watch.stragglers.now
         timeout_conflicts = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
@@ -70,6 +76,7 @@ class DashboardFeed:
         return job_nodes
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
+        """Gather what the nodes of the latest attempt report. `copies` has the step and size of each one's snapshot."""
         assigned = job.state.current.nodes if job.state.current is not None else ()
         table = self._cluster.table.nodes
         node_entries = [table[name] for name in assigned if name in table]
@@ -115,6 +122,7 @@ class DashboardFeed:
         cluster = self._cluster
         now = self._cluster.clock.now()
         node_entry = cluster.table.nodes.get(name)
+        # The node's history across all jobs, with a strike for each fault.
         conduct = cluster.roster.conduct.get(name)
         latest = node_entry.job(job.id) if node_entry is not None else None
         vitals = node_entry.vitals if node_entry is not None else Vitals()

@@ -1,7 +1,12 @@
 """The coordinator's outermost ASGI application: authenticates every request, then routes it.
 
-The agents' WebSocket and a launch's own requests (launch_routes.py) do not need FastAPI. Any other request sets
-`wanted`, and waits for `mount`.
+An *embedded* coordinator, which serves a single job, should start without the slow import of FastAPI. So a request goes
+to the first of these that applies:
+
+1. The agents' WebSocket.
+2. The gateway of a nested job, if the request is for one. Each torchrun in a job's shell script is such a *launch*.
+3. The few routes that the launching command needs, such as status and stop (launch_routes.py).
+4. The FastAPI application. The request sets `wanted`, and waits until main.py has built that and called `mount`.
 """
 
 import asyncio

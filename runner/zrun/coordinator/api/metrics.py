@@ -3,6 +3,10 @@
 Collection runs in a separate thread, so that scraping 10,000 nodes delays no order; a value may be one report old.
 Labels avoid the names `job` and `instance`, which Prometheus assigns. See deploy/monitoring for a Grafana dashboard and
 alerts.
+
+Each function below `Metrics` declares a group of metrics, fills them, and yields them. Collections are copied with
+`list` because the main thread goes on changing them. A `NodeEntry` holds a node's latest report, which arrived at the
+time `came`.
 """
 
 import contextlib

@@ -1,4 +1,10 @@
-"""Routes that list the cluster's nodes, create join tokens, lift quarantines and renew leases."""
+"""Routes that list the cluster's nodes, create join tokens, lift quarantines and renew leases.
+
+A node that causes faults collects *strikes*, and may be *quarantined*: no job starts there for a while. The cluster's
+`roster` keeps both as the node's `conduct`.
+
+An agent normally renews its node's lease by reporting. If the agent stalls, the shim calls the lease route instead.
+"""
 
 from typing import Annotated
 
@@ -91,6 +97,7 @@ def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
     """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node."""
     record = cluster.live.get(job)
     node_entry = cluster.table.nodes.get(node)
+    # The job forgets a node's last report once it has been told that the node is gone or silent.
     heard = record.journaled.heard.get(node) if record is not None else None
     if node_entry is None or heard is None or not node_entry.boot == heard.boot == boot:
         return False

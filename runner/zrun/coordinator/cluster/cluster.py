@@ -15,6 +15,11 @@ Most reports change only heartbeats. `beat` just stores those, and `check_progre
 job instead of once per node.
 
 After a restart, the coordinator calls `restore` and `replay` for the journal's contents, then `rebuilt`, then `begin`.
+
+The inherited members are `table` (each node's latest report), `book` (each node's order), `links` (the connections),
+`live` (the unfinished jobs) and `shares` (the jobs that may use each node). `silence` is a clock that leaves out this
+process's own stalls. Of a job, `offers` are the nodes allocated to it, and `journaled` sums up the events that its
+machine has seen. A *row* is one rank's heartbeat in a report.
 """
 
 import contextlib
@@ -50,7 +55,10 @@ from zrun.wire.report import Examined, NodeReport
 
 
 class Cluster(ClusterState):
-    """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterState`."""
+    """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterState`.
+
+    With `counted`, several jobs share the nodes by their resource requests. Otherwise a single job takes them all.
+    """
 
     def __init__(
         self,
@@ -224,6 +232,8 @@ class Cluster(ClusterState):
         journaled = job.journaled
         now = self.clock.now()
 
+        # After a failure, newer heartbeats may show that the ranks had reached different collectives. Look at the
+        # failed node again until that comparison, the roll call, is journaled for this attempt.
         if journaled.rolled != attempt.number:
             for node, attempt_number in journaled.failures:
                 # Skip nodes lost since: processing their last report again would bring them back.
@@ -236,6 +246,7 @@ class Cluster(ClusterState):
         return None
 
     def _end_orphans(self, node_entry: NodeEntry) -> None:
+        """Stop the jobs that the node runs although this coordinator does not know them."""
         for job, order in orphans.stop_orders(node_entry, self.jobs):
             if len(self.book.nodes[node_entry.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
                 return

@@ -1,4 +1,10 @@
-"""Sends orders, job configs and acknowledgements to connected agents."""
+"""Sends orders, job configs and acknowledgements to connected agents.
+
+An order is the state that a node should reach, and an acknowledgement renews its lease. Both quote the `serial` of the
+node's latest report, so neither is sent while that is 0, before the first report.
+
+Secrets are never stored on disk. A restarted coordinator therefore lacks them until an agent has sent them back.
+"""
 
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord

@@ -3,6 +3,9 @@
 The machines see an event immediately, but their actions wait until the journal has committed it. If a local journal
 cannot be written (disk full or stalled), that is logged once and actions run uncommitted, because ending a broken
 attempt must not wait for a disk. With a shared journal another coordinator may have taken over, so actions always wait.
+
+An `Entry` is an event with its number `n` in the journal. Its `job` is None if the event concerns the whole cluster. A
+job's *run files* are events.jsonl, verdict.json and its incidents' directories.
 """
 
 import asyncio
@@ -129,7 +132,11 @@ class EventPipeline:
             self.committed(self._pending[-1][0].n)
 
     def _decide(self, entry: Entry) -> list[tuple[JobRecord, list[Action]]]:
-        """Pass the event to each job that it concerns, and return those jobs with their actions."""
+        """Pass the event to each job that it concerns, and return those jobs with their actions.
+
+        A job that was restored from a saved state already reflects the events up to its `restored_n`, and does not get
+        them again.
+        """
         self.events += 1
         self.last_n = entry.n
 
@@ -138,6 +145,7 @@ class EventPipeline:
             self._state.jobs[record.id] = record
             recipients = [record]
         elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared):
+            # The roster keeps the join tokens, and the faults ("strikes") that count towards a node's quarantine.
             self._state.roster.handle(entry.event, entry.at)
             recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
         elif entry.job is None:

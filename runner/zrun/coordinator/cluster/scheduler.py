@@ -31,7 +31,11 @@ MAX_ROUNDS: Final = 10
 
 
 class Scheduler:
-    """With `counted`, jobs share nodes by their resource requests. Otherwise one embedded job takes everything."""
+    """Recomputes the allocation in `rounds`, once `touch` has marked it as outdated.
+
+    With `counted`, several jobs share the nodes by their resource requests. Otherwise the coordinator is *embedded* in
+    a single job, which takes whole nodes.
+    """
 
     def __init__(self, cluster: ClusterState, *, counted: bool) -> None:
         self._cluster = cluster
@@ -70,6 +74,12 @@ class Scheduler:
             self._rest_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
     def _claim(self, job: JobRecord) -> ResourceRequest:
+        """Describe what the job has and wants.
+
+        It needs between `least` and `most` nodes, and is `hungry` while it waits for them. `settled` are the nodes on
+        which it may have processes, and `offered` those allocated to it so far. `spoiled` nodes have a process that
+        cannot be killed, and must be replaced.
+        """
         spec = job.spec
         state = job.state
         nodes_in_use = occupied_nodes(state)
@@ -128,10 +138,12 @@ class Scheduler:
 
     def _is_present(self, node_entry: NodeEntry) -> bool:
         """Return whether the node is connected or expected back; agents need longer after a coordinator restart."""
+        # The entry's `closed` is the time at which its connection ended.
         away_s = 0.0 if node_entry.closed is None else self._cluster.silence.now - node_entry.closed
         return away_s < (RETURN_S if node_entry.report is not None else RECONNECT_S)
 
     def _capacity(self, node_entry: NodeEntry) -> NodeCapacity:
+        """Describe what the node offers. A capacity's `closed` says why no job may start there, or is empty."""
         if node_entry.report is None:
             return NodeCapacity(node_entry.node, closed="no report since the coordinator started", returning=True)
         if not self.counted:

@@ -7,7 +7,7 @@ from typing import Final
 from zrun.core.host.clock import StallTolerantClock
 
 SWEEP_S: Final = 0.25
-"""Interval between sweeps."""
+"""The interval between sweeps, which are the rounds of the coordinator's periodic checks."""
 
 
 class MachineClock:

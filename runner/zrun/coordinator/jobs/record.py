@@ -1,6 +1,9 @@
 """The coordinator's record of a job: its state machine, event summary, run files, environment and secrets.
 
 The submitter supplies the environment and secret values. Secrets are never written to disk.
+
+`EnvironmentStore`, the second class, holds those values for all jobs. It creates each `JobRecord` with them, and
+removes the secrets from what the agents report.
 """
 
 import json
@@ -47,6 +50,7 @@ from zrun.wire.risks import ResumeRisk
 
 ENV_FILE = "env.json"
 _MAY_HOLD_SECRETS = ("failures", "save_failures", "metrics", "warnings", "left_behind", "swept", "appended")
+"""The fields of a job's report whose text is redacted as a whole."""
 
 
 @dataclass(slots=True)
@@ -60,12 +64,12 @@ class JobEnvironment:
 class JobRecord:
     """One job in the coordinator.
 
-    `clock_from` is the Unix time from which max_duration counts: the start of the launch's first attempt. It is
-    infinite until then, because waiting for nodes does not count.
-
     `handle` passes each journaled event to `machine`, which decides, and to `journaled`, which keeps the same fact from
-    being journaled twice. A replay rebuilds those two. `watch` (the detectors) and `series` (the charts) follow the
-    agents' reports instead. `views` and `run_files` present all of it to the user.
+    being journaled twice. After a restart, those two are rebuilt by replaying the journal, starting from a periodic
+    copy, the `saved_state`, if there is one.
+
+    `watch` (the detectors) and `series` (the charts) follow the agents' reports instead. `views` and `run_files`
+    present all of it to the user.
     """
 
     def __init__(
@@ -90,6 +94,7 @@ class JobRecord:
         if saved_state is not None:
             self.machine.job = saved_state.job
         self.opened = (entry.n, entry.at, entry.wall)
+        """The submission's number in the journal, its time on the state machines' clock, and its timestamp."""
         self.restored_n = 0
         """Event number of the saved state that this job was restored from."""
         self.events_since_save = 0
@@ -109,6 +114,10 @@ class JobRecord:
         self.decided = entry.n
         """The newest event that its machine saw."""
         self.clock_from = saved_state.clock_from if saved_state else math.inf
+        """The Unix time from which max_duration counts: the start of the launch's first attempt.
+
+        It is infinite until then, because waiting for nodes does not count.
+        """
 
         self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch, self.series)
         self.views.walls = saved_state.walls if saved_state else {}
@@ -174,6 +183,7 @@ class JobRecord:
         self.journaled.note(entry.event, entry.at)
         self.decided = entry.n
 
+        # Each launch gets the full max_duration: from its next attempt, or from now if the job was only interrupted.
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
             self.clock_from = math.inf
         if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
@@ -194,6 +204,7 @@ class JobRecord:
             self.clock_from = min(self.clock_from, parse_timestamp(entry.wall))
             self.journaled.forget_before(self.state.attempt)
         if (self.state.attempt, len(self.state.incidents)) != (previous_attempt, previous_incidents):
+            # The machine knows no dates, so keep the timestamp of the new attempt or incident for display.
             self.views.walls[entry.at] = entry.wall
         return actions
 

@@ -2,6 +2,13 @@
 
 Each line carries the number of the event that caused it, so a replay appends exactly the missing lines. `FileWriter`
 performs the I/O.
+
+In events.jsonl, an event's line is followed by one line for each decision that it has caused. In short:
+
+    {"n": 41, "event": "RankEnded", "ranks": [1]}
+    {"because": 41, "decision": "incident-opened", "incident": 1}
+
+A *sweep* is one round of the coordinator's periodic checks, which come four times a second.
 """
 
 import json
@@ -149,6 +156,7 @@ class RunFiles:
         self._enqueue(path, self._redactor.value(value))
 
     def _enqueue(self, path: Path, value: Any) -> None:
+        """Queue the replacement of a file. If it fails, keep the value for `retry_failed_writes`."""
         self._versions[path] += 1
         version = self._versions[path]
 
@@ -157,6 +165,9 @@ class RunFiles:
                 self._lost[path] = value
 
         self._file_writer.put(self.folder.root, path, value, lost)
+
+
+# --- the files' contents
 
 
 def event_line(entry: Entry) -> dict[str, Any]:
@@ -233,9 +244,10 @@ def _find_last_event(path: Path) -> tuple[int, int]:
 
 
 def evidence_texts(incident: Incident, all_ranks: str = "") -> dict[str, str]:
-    """Format an incident's roll_call, last_words and last_lines texts; each is empty if unavailable.
+    """Format the three text files of an incident. Each text is empty if unavailable.
 
-    `all_ranks` has one line per rank, from when the incident was opened.
+    `roll_call` says where each rank was, `last_words` has the failed ranks' tracebacks, and `last_lines` their last
+    output. `all_ranks` has one line per rank, from when the incident was opened.
     """
     failures = incident.failures
     reports = [

@@ -45,10 +45,18 @@ Columns = dict[str, list[float | None]]
 
 
 class Series:
-    """Agents send what the ranks have reported, and the coordinator's sweep samples the rest from their reports.
+    """Collects one job's chart data from two sources.
 
-    Both go into bounded tables of points, in which all ranks' values of a step meet. The stored and served form has a
-    column of means for each name, and further columns for the extremes and the count of non-finite values.
+    Agents send the script's metrics, which arrive at `add_reported`. The coordinator's periodic checks take the rest
+    from the nodes' reports: they call `sample`, `sample_saves`, `sample_usage` and `add_time`, and now and then `save`.
+    In a report, a *row* is a rank's packed heartbeat, and an `Account` says on what a rank has spent its time.
+
+    Values go into two bounded tables of `Points`. A point's `x` is a step in `_steps`, and a time in `_usage`. It sums
+    up all ranks' values over the table's `width`, which grows with the job. A table is stored and served as columns:
+
+        {"step": [1, 2], "attempt": [1, 1], "at_s": [4.0, 4.5], "loss": [2.3, 2.1], "loss:max": [2.4, 2.2], ...}
+
+    A metric's own column holds means. The suffixes mark the extremes and the count of non-finite values.
     """
 
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
@@ -60,6 +68,7 @@ class Series:
         self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
         self._names: set[str] = set()
+        """The metrics that have a chart. `_omitted` says that some others have none."""
         self._omitted = False
         self._loss: tuple[int, LastLoss] | None = None
         """The attempt that has reported the newest loss, and that loss."""
@@ -232,6 +241,7 @@ class Series:
         return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
 
     def _touch(self) -> None:
+        """Note a change, which outdates both the file and the cached result of `to_dict`."""
         self._changed = True
         self._dict = None
 
@@ -279,6 +289,9 @@ class Series:
         self._usage = usage
         self._omitted = bool(stored.get("omitted"))
         self._names = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
+
+
+# --- the stored form
 
 
 def read_loss(folder: RunFolder) -> LossStatus | None:

@@ -2,6 +2,10 @@
 
 Learned timings are stored in the run directory for later attempts, coordinators and launches. They only affect how soon
 a hang is suspected, so a missing or mismatched file is harmless. Replay does not depend on them.
+
+The timings are the usual durations of steps, phases and pauses, from which the hang detector derives its timeouts.
+`TimingStore` keeps their file, and `WatchdogState` holds everything else. *Machine time* is the state machines' clock,
+and a *sweep* is one round of the coordinator's periodic checks.
 """
 
 import hashlib
@@ -104,20 +108,20 @@ class WatchdogState:
     detector: HangDetector | None = None
     attempt: int = 0
     group: int = 0
-    """Which of the script's process groups the detector watches; see `JobReport.group`."""
+    """Normally 0. If the script starts its own ranks, this numbers their successive process groups from 1."""
     since: float = 0.0
     stragglers: StragglerDetector = field(default_factory=StragglerDetector)
     quick_checked_at: float = -math.inf
     """Time of a large attempt's last quick check; `looked_at` is that of its last full check."""
     looked_at: float = -math.inf
     disorder: str = ""
-    """Describes a conflict between timeouts, if there is one."""
+    """A warning that the script's collective timeout would expire before the watchdog acts, or ""."""
     timed_at: float = -math.inf
-    """When the time accounts were last read."""
+    """When the ranks' time accounts, which say on what they have spent their time, were last read."""
     judged_deadline: float | None = None
-    """The deadline of a stop that has been compared with the time of its save."""
+    """The last deadline of a stop for which it was decided whether the final save fits."""
     stop_steps: dict[int, int] = field(default_factory=dict)
-    """By attempt, the step at which that save is expected."""
+    """By attempt, the step at which the final save is expected."""
     _slowness: tuple[int, SlownessWatch] | None = None
 
     def slowness_of(self, attempt: int) -> SlownessWatch:
@@ -139,7 +143,11 @@ class WatchdogState:
         return self.detector.learned() if self.detector is not None else self.learning.learned
 
     def begin(self, watchdog: Watchdog, attempt: int, now: float, group: int = 0) -> HangDetector:
-        """Create the detector for new ranks, seeded with the timings learned so far, unless they are a later group."""
+        """Create the detectors for new ranks.
+
+        They start from the timings learned so far. A script's second or later process group may do other work than the
+        first, so it starts from nothing.
+        """
         self.detector = HangDetector(watchdog, attempt, None if group > 1 else self.learned)
         if group > 1:
             self._slowness = None

@@ -1,6 +1,10 @@
 """Builds a job's views from its state, the latest node reports and the journal's timestamps.
 
-Machine time pauses while no coordinator runs, so wall-clock times come from the journal.
+The job's state dates everything in *machine time*, a clock that pauses while no coordinator runs. So the dates that the
+user sees come from the journal.
+
+A node's entry in the `table` offers two reports on a job. `job()` is the latest. `last()` is the latest that had
+*rows*, the ranks' packed heartbeats, and so still describes the ranks of a finished job.
 """
 
 from typing import Any, TypeVar, cast
@@ -54,10 +58,13 @@ class JobViews:
         self.series = series
         self.walls: dict[float, str] = {}
         self.standstill = StandstillWatch()
+        """Notices that the job has stopped advancing, so that the views show no outdated speed."""
         self._job = job
         self._past = ViewCache()
         self._restored: dict[str, Any] = {}
+        """The fields of a finished job's verdict.json that the journal cannot supply after a restart."""
         self._measured: dict[str, Any] | None = None
+        """What the ranks have measured in their first steps, with the number of that attempt."""
         self._submitted = submitted
         self._table = table
         self._clock = clock
@@ -198,6 +205,7 @@ class JobViews:
         return self._measured
 
     def _node(self, node_entry: NodeEntry, now: float) -> LiveNode:
+        """Gather what the views show of one node: its current state, or its ranks' last one if the job is over."""
         job = self._job.job
         attempt = self._job.attempt
         report = node_entry.job(job)

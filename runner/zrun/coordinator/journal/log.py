@@ -2,6 +2,10 @@
 
 One thread writes all pending events in a single transaction (group commit) and notifies the listener once they are
 durable. A `Store` holds the rows, in SQLite or PostgreSQL.
+
+Beside the events, the store keeps *saved states*: copies of a job's state, which spare a replay the events before them.
+A PostgreSQL store is *shared* by several coordinators, of which only the *leader* may write. The leader shows that it
+is alive by committing regularly.
 """
 
 import contextlib
@@ -182,6 +186,8 @@ class Journal:
             datetime.fromisoformat(row.wall)
             return Entry(row.n, row.job, float(row.at), row.wall, _decoder.decode(row.event))
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+            # A newer zrun has journaled a version of the decision rules that this one lacks. That is not damage, and
+            # must not be skipped.
             newer_policy = row.job is None and "`$.policy`" in str(error)
             if on_damage is None or newer_policy:
                 problem = f"event {row.n} is damaged or was written by a newer zrun: {error}"

@@ -8,6 +8,10 @@ pooler, sessions are shared and outlive their clients, so no session state is us
 
 The lock only speeds up a failover; the row alone decides who leads, so no consensus service is needed. A leader that
 freezes has its connection terminated by the follower. Its next commit then fails, and it becomes the follower.
+
+Three methods carry the election. A follower polls `try_to_lead`. Once it leads, each write goes through `_writing`,
+which checks the row and advances its heartbeat. `_leading` reconnects after a failed write. Throughout, a `pid` is that
+of the server's process for a connection, and 0 means that the connection goes through a pooler.
 """
 
 import contextlib
@@ -62,8 +66,10 @@ class Leader:
     """The record that the leader publishes. `address` is empty while it replays the journal."""
 
     who: str = ""
+    """The random id of the leading store, or "" if nobody leads."""
     address: str = ""
     beat: int = 0
+    """The heartbeat: a count that each of the leader's transactions advances."""
     pid: int = 0
     """The server backend that holds the advisory lock, or 0 behind a pooler."""
     proof: str = ""
@@ -134,6 +140,7 @@ class PostgresStore(Store):
             self._own = replace(self._own, pid=pid)
             _publish(connection, self._own)
             connection.commit()
+            # We lead, so the connection stays open, and with it the session's lock.
             cleanup.pop_all()
         self._connection = connection
         return True

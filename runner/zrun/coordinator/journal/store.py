@@ -1,6 +1,9 @@
 """The journal's tables, the SQL that all stores share, and its SQLite implementation.
 
 The SQL is plain text, because importing SQLAlchemy would delay every job. Only the PostgreSQL store uses that.
+
+An event's row has its number `n`, its time `at` on the state machines' clock, and the timestamp `wall`. The table
+`snapshots` holds the jobs' *saved states*, and has nothing to do with snapshots of a training.
 """
 
 import contextlib
@@ -122,14 +125,15 @@ class Store(ABC):
 
 
 class SqliteStore(Store):
-    """A journal file for one coordinator, guarded by a lock file or, on a network file system, a lease.
+    """A journal file that only one coordinator may use.
 
-    An `exclusive` one admits no other reader, and in return maps no file: once a file system turns read-only, a write
-    to the mapped index of the write-ahead log kills the process with SIGBUS.
+    On a local disk, a lock file keeps others out, and SQLite uses its write-ahead log (WAL). With `exclusive`, not even
+    a reader is admitted, so that SQLite need not map the log's index into memory. A write to that mapping would kill
+    the process with SIGBUS if the file system turned read-only.
 
-    With a lease, SQLite uses neither WAL's shared memory nor locks of its own, because a dead machine's lock would
-    block its successor. Instead, the lease is confirmed around every transaction, which stops a coordinator that was
-    frozen and replaced in the meantime.
+    On a network file system, a dead machine's lock would block its successor. So SQLite uses neither locks nor WAL
+    there, and the owner holds a *lease*: a file that it keeps rewriting (lease_file.py). The lease is confirmed around
+    every transaction, which stops a coordinator that was frozen and replaced in the meantime.
     """
 
     shared = False
@@ -172,6 +176,7 @@ class SqliteStore(Store):
             self._confirm_lease()
 
     def _confirm_lease(self) -> None:
+        """End this process if another coordinator has taken the lease."""
         if self._lease is not None:
             self._lease.confirm()
 
@@ -184,7 +189,11 @@ class SqliteStore(Store):
         return self._transaction()
 
     def beat(self) -> None:
-        """No follower watches this store, so there is only a deleted file to restore."""
+        """Write the journal's file again if it was deleted and `restore_wanted` is set.
+
+        The journal calls `beat` when it wakes with nothing to commit. PostgreSQL's store sends a heartbeat then, but no
+        other coordinator watches this one.
+        """
         if not self.restore_wanted.is_set():
             return
         self.restore_wanted.clear()

@@ -1,4 +1,7 @@
-"""Carries out node checks for jobs, spares and `zrun doctor`. decisions/scheduling/node_check.py makes the decisions.
+"""Carries out node checks, which find faulty nodes by running a computation and an all-reduce on pairs of them.
+
+A check may run before a job starts, after an incident, periodically on a job's idle spare nodes, or for `zrun doctor`.
+decisions/scheduling/node_check.py chooses the pairs and judges the results, and this module talks to the agents.
 
 Only a check's verdict is journaled. A restarted coordinator runs an unfinished check again.
 """
@@ -65,6 +68,7 @@ class NodeCheck:
         self._addresses = choose_addresses(nodes, settings.interface)
         self._check = Check(list(self._nodes), settings.timeout_s, cluster.clock.now(), replaceable)
         self._tests: dict[int, PairTest] = {}
+        """The tests by their request number, which the agents' replies repeat."""
         self._asked: set[tuple[int, str]] = set()
         self._start_new_tests()
 
@@ -95,6 +99,7 @@ class NodeCheck:
             self._ask(number, test.nodes[0], 0)
 
     def _ask(self, number: int, node: str, port: int) -> None:
+        """Send a node its part of a test. `port` is 0 for the first node, which chooses the port."""
         pair = self._tests[number].nodes
         settings = self._settings
         if (link := self._cluster.links.get(node)) is None:
@@ -133,6 +138,7 @@ class NodeChecks:
         self._cluster = cluster
         self._started = cluster.clock.now()
         self._of_jobs: Mapping[tuple[str, int], NodeCheck] = {}
+        """The running checks by job and incident number. The check before a start has the number 0."""
         self._of_spares: dict[str, _SpareCheck] = {}
         self.requested: set[NodeCheck] = set()
         """Checks that API requests are waiting for."""
@@ -186,9 +192,10 @@ class NodeChecks:
         return events
 
     def _start(self, job: JobRecord) -> NodeCheck | None:
-        """Check the nodes of the start, or those of the last attempt and the spares.
+        """Begin a job's check, or return None while its nodes may still be reconnecting to a restarted coordinator.
 
-        Returns None while they may still be reconnecting.
+        Before a start, it covers the nodes that were chosen. After an incident, it covers those of the last attempt and
+        the spares.
         """
         cluster = self._cluster
         state = job.state
@@ -199,6 +206,8 @@ class NodeChecks:
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
+        # After an incident, a node whose test is overdue may be set aside if the job can replace it. Under the rules
+        # before Policy.V3, the check always waited for the full timeout.
         return self._check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:

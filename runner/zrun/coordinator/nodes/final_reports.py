@@ -1,6 +1,8 @@
 """Completes jobs that finished while the coordinator was unreachable, from the reports that their agents stored.
 
-A restarted agent has no record of the attempt, so its node would count as lost and the job would run again.
+Such an agent leaves its final report in the run directory. If every node of the attempt has left one, they are turned
+into events as if they had just arrived. Without them, a restarted agent would know nothing of the attempt, so its node
+would count as lost and the job would run again.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 A node that has stopped reporting may still be training. Collectives need every node, so the ranks of the others show
 whether it is. The node that has reported last serves as the *witness*: while its collectives go on, the absent nodes'
 leases are extended. All times are on the silence clock.
+
+That clock leaves out the coordinator's own stalls. A node is *absent* if it is disconnected, or has not reported for
+half a lease. It is *proved down* if its agent is known to be dead and the witness's collectives have stopped since.
 """
 
 import math
@@ -24,6 +27,7 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     current = job.state.current
     table = cluster.table.nodes
     restart = job.spec.restart
+    # No evidence is needed if the ranks are gone, if there is no other node, or if the job goes by leases alone.
     if current is None or current.down or len(current.assignments) == 1 or restart.fence == "lease":
         return []
 
@@ -66,5 +70,6 @@ def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
     """Return the period in which this node was in contact and its ranks made no progress in collectives."""
     if not node_entry.serial:  # its connection is new, so nothing is known about its ranks
         return Witness(node_entry.heard, node_entry.heard)
+    # The time since any rank here last entered or left a collective. A rank that has had none does not count.
     still_s = min((row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.coll_seq), default=math.inf)
     return Witness(max(node_entry.heard - still_s, node_entry.absent_at), node_entry.heard)

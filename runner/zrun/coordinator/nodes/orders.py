@@ -1,6 +1,8 @@
 """Outgoing traffic to agents: a bounded queue per connection, each node's current order, and peer keys.
 
 An order is a desired state, so only the latest one is ever resent.
+
+Each start of an agent is an *incarnation*, with its own `boot` id, and an order is meant for only one of them.
 """
 
 import asyncio
@@ -101,6 +103,7 @@ class NodeOrders:
 
     boot: str
     serial: int = 0
+    """The version of `jobs`, which `OrderBook.give` advances with each change."""
     jobs: dict[str, JobOrder] = field(default_factory=dict)
     sent_at: float = float("-inf")
     ack_due: float = float("-inf")
@@ -108,9 +111,9 @@ class NodeOrders:
     leased: bool = False
     """The last order sent runs an attempt under a lease."""
     obeyed: int = 0
-    """`order_serial` of its newest report."""
+    """The serial of the order that the agent has applied, according to its newest report."""
     met: bool = False
-    """It has reported to this process."""
+    """Whether this incarnation has reported to this process. Until then, `boot` may be an outdated one."""
 
 
 class OrderBook:
@@ -119,6 +122,9 @@ class OrderBook:
     Each change advances the node's `serial`, and the agent reports the serial that it has applied. Until that has
     caught up, the node is `unconfirmed` and its order is sent again. An acknowledgement renews the agent's lease, and
     every order counts as one.
+
+    The usual sequence is `give` when a job's machine decides, `send`, and `on_report` when the agent answers. The
+    periodic checks ask `due` for orders to repeat, and `overdue` for acknowledgements to send.
     """
 
     def __init__(self, keys: PeerKeys | None = None) -> None:
@@ -157,7 +163,13 @@ class OrderBook:
             self.give(node, boot, job, order)
 
     def on_report(self, node: str, boot: str, obeyed: int, reported: set[str]) -> bool:
-        """On a report, advance our serial past the agent's and drop released jobs. Returns True if it drops one."""
+        """Note that the agent has applied order `obeyed`, and still has the jobs `reported`.
+
+        A job's last order tells the agent to *release* it. That order is dropped once the agent no longer reports the
+        job, in which case this returns True.
+
+        Serials are not journaled. If a restarted coordinator is at 1 and the agent reports 7, the order becomes 8.
+        """
         desired = self.nodes.get(node)
         if desired is None or desired.boot != boot:
             desired = self.nodes[node] = NodeOrders(boot)
@@ -219,7 +231,10 @@ class OrderBook:
         return [node for node, due in self.owed.items() if now >= due]
 
     def order(self, node: str, boot: str, acked: int, lease_s: float) -> Order | None:
-        """Build the node's order frame, or None if its orders target another agent incarnation."""
+        """Build the node's order frame, or None if its orders target another agent incarnation.
+
+        `acked` is the serial of the report that this order acknowledges.
+        """
         desired = self.nodes.get(node)
         if desired is None or desired.boot != boot:
             return None

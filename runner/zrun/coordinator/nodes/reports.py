@@ -3,6 +3,13 @@
 An agent repeats its whole state in every report, but the job's machine must hear of each fact only once.
 `derive_events` therefore compares a report with an `EventSummary` of what the machine has seen. The summary is rebuilt
 from the journal, so no event is repeated after a coordinator restart either.
+
+The order is: saves and warnings, the attempt's start and progress, and then failures. `NodeHeard`, which carries the
+node's own state, comes first while the node starts or runs. Otherwise it comes last, so that the machine has all the
+evidence when it learns that the ranks have ended.
+
+A *row* is one rank's heartbeat in a report, and a *scan* reads the rows of all nodes. A *roll call* compares the
+collectives that the ranks have reached, which may explain a failure.
 """
 
 import math
@@ -64,10 +71,13 @@ class EventSummary:
     """A summary of the events that one job's machine has received. Journaled fields change only through `note`."""
 
     heard: dict[str, NodeHeard] = field(default_factory=dict)
+    """Each node's last journaled state. It is dropped when the node is gone or silent, or the coordinator restarts."""
     waits: str = ""
     """Why the job is waiting for nodes."""
     silent: set[str] = field(default_factory=set)
+    """The nodes that were declared silent, and have not reported since."""
     failures: dict[tuple[str, int], list[dict[str, Any]]] = field(default_factory=dict)
+    """The ranks' failures, by node and attempt."""
     started: int = 0
     """The newest attempt that has made a first step."""
     origin_unknown: bool = False
@@ -86,9 +96,12 @@ class EventSummary:
     saved: set[tuple[int, int, str]] = field(default_factory=set)
     """The attempt, step and tier of each checkpoint."""
     script_saved: tuple[int, int] = (0, 0)
+    """The attempt and step of the script's own newest checkpoint."""
     protection: ProtectionReported | None = None
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
+    """The attempt, step and error of each failed save."""
     pruned: set[tuple[int, int]] = field(default_factory=set)
+    """The attempt and step of each deleted checkpoint."""
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
     """The risks to a resume that each attempt has reported."""
     bad_losses: dict[int, BadLoss] = field(default_factory=dict)
@@ -208,6 +221,7 @@ def derive_events(
     """Return the new events in this node's latest report, in the order that the job machine requires."""
     report = node_entry.job(job) or IDLE
     events: list[Event] = []
+    # The attempt is 0 if the node has none of this job.
     if report.attempt:
         events += _saves(summary, report)
         events += _protection(summary, report)  # before the risks: a refusal among them is the later news
@@ -295,6 +309,9 @@ def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
     return replace(new, **{name: getattr(old, name) for name in ignored}) != old
 
 
+# --- saves and warnings
+
+
 def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
     events: list[Event] = [
         CheckpointCommitted(
@@ -349,6 +366,7 @@ def _risks(summary: EventSummary, report: JobReport) -> list[Event]:
 
 
 def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
+    """Return an event for each new bad loss, such as a NaN, and one if the loss's course since then has changed."""
     known = summary.bad_losses.get(report.attempt)
     events: list[Event] = []
     for loss in report.bad_losses:
@@ -361,6 +379,9 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
         if updated_loss != known:
             events.append(BadLossReported(report.attempt, updated_loss))
     return events
+
+
+# --- start and progress
 
 
 def _progress(
@@ -397,6 +418,9 @@ def _started(
 
     An attempt has started once all its ranks make steps. A script that shows no steps counts as started after ALIVE_S,
     and gets a second event if steps do follow.
+
+    Two flags of a row matter. STEPPING says that the rank has completed a step. STOPS_AT_STEP says that zrun can save
+    and stop its training, so steps are to be expected, and a report of where it has resumed.
     """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resumed = next((report for report in reports if report.resumed_step is not None), None)
@@ -428,6 +452,7 @@ def _started(
         restore_s=restore_s,
         first_step_s=first_step_s,
         attempt=assignment.attempt,
+        # The step after the resumed one. Without a resume it is 1, or 0 for "alive, but without steps".
         first_step=(resumed.resumed_step or 0) + 1 if resumed else int(stepping),
         resumed_step=resumed.resumed_step if resumed else None,
         resumed_from=resumed.resumed_from if resumed else None,

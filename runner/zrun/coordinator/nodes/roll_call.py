@@ -17,9 +17,16 @@ from zrun.wire.report import JobReport
 
 
 def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], report: JobReport) -> list[RollCalled]:
-    """Return an event if the collectives differ, or if ranks wait for one that has exited or that DDP has stopped.
+    """Return an event if the ranks' standings may explain the failures in `report`.
 
-    `report` has the failures. The roll is called only once, so the event waits for the positions that it needs.
+    That is so in three cases:
+
+    - The ranks have called different collectives at the same position.
+    - A rank has exited normally, and the failure is that early exit (EARLY) or an error about a lost peer (ECHO).
+    - DDP itself has raised, as it does in the step after one in which a rank left out an all-reduce.
+
+    An attempt gets only one such event. So the last two cases wait until each remaining rank that has called a
+    collective has reported its standings. The caller tries again with later reports.
     """
     entries = [table.nodes[node] for node in nodes if node in table.nodes]
     standings = {rank: positions for entry in entries for rank, positions in entry.standings(job).items()}

@@ -4,6 +4,9 @@ Rows stay packed until first use and are then cached until the next report.
 
 A *row* is one rank's heartbeat. A *beat* is a short report with only the parts that change all the time, such as the
 rows. It is merged into the node's last full report when someone reads that.
+
+Two clocks appear. The *machine clock* is that of the jobs' state machines. The *silence clock* leaves out the
+coordinator's own stalls, and so measures for how long a node has really been silent.
 """
 
 import contextlib
@@ -33,12 +36,18 @@ class RowCache:
 
 @dataclass(slots=True)
 class NodeEntry:
-    """One agent incarnation. `heard` (silence clock) and `came` (machine clock) date its latest report."""
+    """What is known of a node during one *incarnation*, or start, of its agent, which `boot` identifies.
+
+    `take` and `take_beat` store what arrives. Most other methods read one job's part of the latest report. That has no
+    rows once the ranks have gone, so `last` and `last_rows` go back to the latest report that had some.
+    """
 
     node: str
     boot: str
     heard: float
+    """When the latest report arrived, on the silence clock."""
     came: float
+    """The same moment on the machine clock."""
     connected: bool = True
     silent: bool = False
     closed: float | None = None

@@ -2,6 +2,9 @@
 
 Checks the Host header (against DNS rebinding), the token or session cookie, its scope, and the origin of state-changing
 browser requests. Adds security headers to every response.
+
+"Scope" has two meanings here. The variable `scope` is ASGI's description of a request. A valid credential yields a
+`Grant`, and `grant.scope` is its role, such as admin or viewer.
 """
 
 import ipaddress
@@ -43,7 +46,11 @@ _TO_LOGIN: Final = (
 
 
 class AuthMiddleware:
-    """Rejects unauthorized requests. `open_paths` need no token; `host` is the address the server is bound to."""
+    """Rejects unauthorized requests. `open_paths` need no token; `host` is the address the server is bound to.
+
+    `keys` verifies credentials, and `wrong` counts and limits the invalid ones. `aliases` are further names to accept
+    in the Host header.
+    """
 
     def __init__(
         self,

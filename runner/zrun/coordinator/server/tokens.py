@@ -1,6 +1,14 @@
 """Verifies tokens and dashboard sessions, and defines what each scope may do.
 
 A session is a signed token: it survives a restart and becomes invalid when the admin token changes.
+
+A valid token yields a `Grant` with one of these scopes:
+
+    admin      may do everything
+    viewer     may read everything
+    agent      may connect as a node, and renew its lease
+    workload   is for the Kubernetes pods of one job, which may connect, and submit and control that job
+    worker     may read one job, and send it a few commands
 """
 
 import hashlib
