@@ -35,7 +35,7 @@ class Client:
 
     def __init__(self, address: str, token: str, *, timeout_s: float = 5.0) -> None:
         self._addresses = address
-        self._where = LeaderLocator()
+        self._locator = LeaderLocator()
         """Chooses the address to try: `now` returns it, and `failed` moves on to another."""
         self.token = token
         self._timeout_s = timeout_s
@@ -44,7 +44,7 @@ class Client:
     def _connect(self) -> None:
         """Create a transport for the address to try next."""
         try:
-            self.address = self._where.now(self._addresses).rstrip("/")
+            self.address = self._locator.now(self._addresses).rstrip("/")
         except ValueError:
             self.address = ""
         self._http = open_transport(self.address, self._timeout_s)
@@ -106,7 +106,7 @@ class Client:
             return isinstance(outcome, Exception) and in_time
 
         def try_elsewhere() -> _Outcome:
-            self._where.failed(_leader_in(outcomes[-1]))  # without a leader, the next address
+            self._locator.failed(_leader_in(outcomes[-1]))  # without a leader, the next address
             self._http.close()
             self._connect()
             outcomes.append(_try(request))

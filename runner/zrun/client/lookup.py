@@ -79,7 +79,7 @@ class Target:
         try:
             client.status(self.job)
         except UnreachableError as error:
-            why = "can be reached from here" if self._elsewhere() else "is alive"
+            why = "can be reached from here" if self._hint_if_on_other_host() else "is alive"
             raise UnreachableError(f"{self.job}: no coordinator {why}", self.resume_hint()) from error
         return client
 
@@ -89,7 +89,7 @@ class Target:
             raise UsageError(f"the run directory of {self.job} is not on this machine", "run this on one that has it")
         return self.folder
 
-    def _elsewhere(self) -> str:
+    def _hint_if_on_other_host(self) -> str:
         """Say how to reach a job that runs on another machine, as seen from a login node. Empty for any other job."""
         host = read_supervisor(self.folder)["host"] if self.folder else ""
         if self.folder is None or host in {"", socket.gethostname()} or not is_supervised(self.folder):
@@ -100,7 +100,7 @@ class Target:
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that does not answer."""
-        if elsewhere := self._elsewhere():
+        if elsewhere := self._hint_if_on_other_host():
             return elsewhere
         standing = slurm_queue.look_up(self.folder)
         if standing is not None and standing.is_held:
@@ -152,10 +152,10 @@ class Target:
     def status_json(self) -> dict[str, Any]:
         """Return the status as it was written, for `--json` and the Python client."""
         if self.coordinator or slurm_record.read(self.folder) is None:
-            return self._own_status()
+            return self._status_without_slurm()
 
         try:
-            status = self._own_status()
+            status = self._status_without_slurm()
         except NotAllowedError:  # another job has the node by now, and its coordinator the port
             status = self._stored_status()
         if status["live"] and status["state"] not in {JobState.PREEMPTED, JobState.FAILED}:
@@ -169,10 +169,10 @@ class Target:
         if not standing.is_held and status["state"] != stored["state"]:
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:
-            status["hint"] = self.crash_loop() or self._elsewhere()
+            status["hint"] = self.crash_loop() or self._hint_if_on_other_host()
         return status
 
-    def _own_status(self) -> dict[str, Any]:
+    def _status_without_slurm(self) -> dict[str, Any]:
         """Return the status without asking Slurm: the final verdict, the coordinator's answer, or the last known."""
         verdict = self.verdict_json()
         if verdict.get("state") in FINAL:
@@ -200,7 +200,7 @@ class Target:
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
-            if elsewhere := self._elsewhere():
+            if elsewhere := self._hint_if_on_other_host():
                 why += f" ({elsewhere})"
         else:
             changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}

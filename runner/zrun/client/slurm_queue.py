@@ -100,7 +100,7 @@ def look_up(folder: RunFolder | None) -> Standing | None:
         return None
 
     standing = Standing(record, read_state(folder), is_stopped=slurm_record.is_stop_requested(folder))
-    if not _has_slurm_a_say(folder, standing):
+    if not _must_ask_slurm(folder, standing):
         return standing
 
     facts = _describe(folder, standing)
@@ -148,7 +148,7 @@ def find_whole_job(folder: RunFolder) -> RunFolder:
     return command if host and slurm_record.read(command) else folder
 
 
-def _has_slurm_a_say(folder: RunFolder, standing: Standing) -> bool:
+def _must_ask_slurm(folder: RunFolder, standing: Standing) -> bool:
     """Whether the Slurm job could still change what becomes of the run, so that Slurm has to be asked."""
     if is_inside(standing.record):  # the batch script decides by the run's own state
         return False

@@ -48,7 +48,7 @@ class Notifier:
         self._in_flight: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._done: dict[str, float | None] = {}
         """Finished jobs with nothing left to send -> their end time."""
-        self._last = False
+        self._is_last_coordinator = False
         self._launch_messages = LaunchMessages(cluster)
 
     async def run(self) -> None:
@@ -59,7 +59,7 @@ class Notifier:
 
     async def finish(self, *, last: bool) -> None:
         """Flush pending messages. With `last`, no coordinator follows, so wait longer and record failures."""
-        self._last = last
+        self._is_last_coordinator = last
         try:
             async with asyncio.timeout(LAST_S if last else LEAVE_S):
                 while self.poll():
@@ -115,7 +115,7 @@ class Notifier:
             outcome = await self._deliver(url, build_body(message.on, job.redactor.text(message.text), facts))
             self._record(job, message, secret, outcome)
         except asyncio.CancelledError:
-            if self._last:
+            if self._is_last_coordinator:
                 self._record(
                     job,
                     message,

@@ -100,9 +100,9 @@ class Sweep:
         self._monotonic = monotonic
         self._wall = wall
         self._since_boot = since_boot
-        self._booted = wall() - since_boot()
-        self._allocated = 0.0
-        self._swept = monotonic()
+        self._booted_at = wall() - since_boot()
+        self._allocated_at = 0.0
+        self._swept_at = monotonic()
         self._workloads = WorkloadWatch(cluster)
         self._errors = JobErrorGuard(cluster.log, "watchdog check failed")
         self._lease_errors = JobErrorGuard(cluster.log, "lease review failed")
@@ -110,12 +110,12 @@ class Sweep:
     def run(self) -> None:
         """One sweep over everything."""
         cluster = self.cluster
-        previous_sweep = self._swept
-        self._swept = self._monotonic()
-        silence = cluster.silence.sweep(self._swept)
+        previous_sweep = self._swept_at
+        self._swept_at = self._monotonic()
+        silence = cluster.silence.sweep(self._swept_at)
         self._correct_clock_jump()
 
-        quiet_nodes = self._find_quiet_nodes(silence, since_sweep_s=self._swept - previous_sweep)
+        quiet_nodes = self._find_quiet_nodes(silence, since_sweep_s=self._swept_at - previous_sweep)
         # Leases come first, because a timer may declare a node lost.
         self._review_leases({node_entry.node for node_entry in quiet_nodes})
         self.fire_timers()
@@ -271,8 +271,8 @@ class Sweep:
 
     def _allocate(self, silence: float) -> None:
         """Run the scheduler periodically even without events: quarantines and reconnect deadlines expire."""
-        if silence - self._allocated >= ALLOCATE_S:
-            self._allocated = silence
+        if silence - self._allocated_at >= ALLOCATE_S:
+            self._allocated_at = silence
             for job in self._workloads.abandoned_jobs(silence):
                 self.cluster.emit(job, Command("preempt", who="the coordinator, because all the job's pods are gone"))
             self.cluster.scheduler.touch()
@@ -309,9 +309,9 @@ class Sweep:
         """Compensate for wall-clock jumps so that they do not affect max_duration."""
         # The computed time of the host's boot stays the same, unless the wall clock is changed.
         booted = self._wall() - self._since_boot()
-        jump_s = booted - self._booted
+        jump_s = booted - self._booted_at
         if abs(jump_s) >= CLOCK_JUMP_S:
-            self._booted = booted
+            self._booted_at = booted
             for job in self.cluster.live.values():
                 job.clock_from += jump_s
                 job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart

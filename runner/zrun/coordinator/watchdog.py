@@ -36,9 +36,8 @@ from zrun.wire.report import JobReport
 
 _Value = TypeVar("_Value")
 
-# A healthy rank has none of the first flags, and all of the second.
-_ODD: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)
-_ORDINARY: Final = int(RowFlag.ALIVE | RowFlag.STEPPING)
+_UNHEALTHY_FLAGS: Final = int(RowFlag.FAILED | RowFlag.ERROR_REPORT | RowFlag.FINISHED | RowFlag.GIL_HELD)
+_HEALTHY_FLAGS: Final = int(RowFlag.ALIVE | RowFlag.STEPPING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +64,7 @@ def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     # T is the state of a process that a signal has stopped.
     if (rows["phase"] != Phase.STEP).any() or (rows["state"] == b"T").any():
         return None
-    if (flags & (_ODD | _ORDINARY) != _ORDINARY).any():
+    if (flags & (_UNHEALTHY_FLAGS | _HEALTHY_FLAGS) != _HEALTHY_FLAGS).any():
         return None
 
     # Where collectives are recorded, they count as progress too.

@@ -26,25 +26,25 @@ class DashboardFeed:
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
-        self._now: dict[str, tuple[int, str]] = {}
-        self._history: dict[str, tuple[int, str]] = {}
+        self._live_cache: dict[str, tuple[int, str]] = {}
+        self._history_cache: dict[str, tuple[int, str]] = {}
 
     def forget(self, job: str) -> None:
-        self._now.pop(job, None)
-        self._history.pop(job, None)
+        self._live_cache.pop(job, None)
+        self._history_cache.pop(job, None)
 
     def live_json(self, job: JobRecord, version: int) -> str:
         """Return the live update as JSON, cached until `version` changes."""
-        cached = self._now.get(job.id)
+        cached = self._live_cache.get(job.id)
         if cached is None or cached[0] != version:
-            cached = self._now[job.id] = (version, _to_json(self.now(job)))
+            cached = self._live_cache[job.id] = (version, _to_json(self.now(job)))
         return cached[1]
 
     def history_json(self, job: JobRecord) -> tuple[int, str]:
         """Return the number of the job's latest event, and its history as JSON."""
-        cached = self._history.get(job.id)
+        cached = self._history_cache.get(job.id)
         if cached is None or cached[0] != job.decided:
-            cached = self._history[job.id] = (job.decided, _to_json(job.views.history()))
+            cached = self._history_cache[job.id] = (job.decided, _to_json(job.views.history()))
         return cached
 
     def now(self, job: JobRecord) -> LiveUpdate:
@@ -103,7 +103,7 @@ class DashboardFeed:
         """Return a node's rows for the latest attempt, or the last known rows if the job has ended."""
         node_entry = self._cluster.table.nodes.get(name)
         attempt = job.state.attempt
-        planned = _planned(job, name)
+        planned = _planned_ranks(job, name)
         if node_entry is None:
             return NodeRows(name, b"", silent=True, planned=planned)
 
@@ -145,7 +145,7 @@ class DashboardFeed:
         }
 
 
-def _planned(job: JobRecord, node: str) -> int:
+def _planned_ranks(job: JobRecord, node: str) -> int:
     """Return the node's rank count as reported, else from the job file, else 0."""
     reported_ranks = job.state.current.ranks.get(node, 0) if job.state.current is not None else 0
     return reported_ranks or (job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else 0)

@@ -35,15 +35,15 @@ class Diagnostics:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._rounds: dict[int, PendingRequest] = {}
-        self._last = 0
+        self._requests: dict[int, PendingRequest] = {}
+        self._last_number = 0
 
     async def ask(self, python: str, workdir: str, folder: str, within_s: float) -> PendingRequest:
         """Ask every connected agent for its diagnostics. Wait until all have answered, or for `within_s`."""
-        self._last += 1
-        number = self._last
+        self._last_number += 1
+        number = self._last_number
         request = PendingRequest(set(self._cluster.links))
-        self._rounds[number] = request
+        self._requests[number] = request
 
         try:
             for link in list(self._cluster.links.values()):
@@ -53,12 +53,12 @@ class Diagnostics:
         except TimeoutError:
             pass  # nodes that did not answer are reported as silent
         finally:
-            del self._rounds[number]
+            del self._requests[number]
         return request
 
     def take(self, node: str, report: Examined) -> None:
         """Record a node's answer, and how far its clock is ahead of ours."""
-        request = self._rounds.get(report.number)
+        request = self._requests.get(report.number)
         if request is None or node not in request.asked:
             return
         request.answers[node] = {**report.facts, "clock_ahead_s": round(report.at - time.time(), 3)}

@@ -71,12 +71,12 @@ class RunFiles:
 
         self.removed = not folder.root.is_dir()
         """The run directory was deleted before this process started."""
-        self._last, self._lines_of_last = _find_last_event(folder.events)
+        self._last_stored_event, self._lines_of_last_event = _find_last_event(folder.events)
         self._verdict_written: JobVerdict | None = None
         self.verdict_due: int | None = None
         """The first event that may have changed the verdict since it was last written."""
         self._versions: Counter[Path] = Counter()
-        self._lost: dict[Path, Any] = {}
+        self._failed_writes: dict[Path, Any] = {}
         """Failed writes, added by the writer thread."""
         self.roll_calls: dict[int, str] = {}
         """Incident number -> the state of every rank when the incident was opened."""
@@ -86,10 +86,10 @@ class RunFiles:
         lines = [event_line(entry), *(decision_line(entry, action) for action in actions)]
 
         # During a replay, skip the lines that an earlier coordinator has written.
-        if entry.n < self._last:
+        if entry.n < self._last_stored_event:
             skip = len(lines)
-        elif entry.n == self._last:
-            skip = self._lines_of_last
+        elif entry.n == self._last_stored_event:
+            skip = self._lines_of_last_event
         else:
             skip = 0
 
@@ -123,7 +123,7 @@ class RunFiles:
 
     def retry_failed_writes(self) -> None:
         """Retry the writes that failed, for example on a full disk."""
-        for path, value in [self._lost.popitem() for _ in range(len(self._lost))]:
+        for path, value in [self._failed_writes.popitem() for _ in range(len(self._failed_writes))]:
             self._enqueue(path, value)
 
     def restore(self, spec: JobSpec, incidents: Iterable[Incident]) -> None:
@@ -162,7 +162,7 @@ class RunFiles:
 
         def lost() -> None:
             if self._versions[path] == version:  # otherwise a newer version is queued
-                self._lost[path] = value
+                self._failed_writes[path] = value
 
         self._file_writer.put(self.folder.root, path, value, lost)
 

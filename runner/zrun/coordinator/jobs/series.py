@@ -83,7 +83,7 @@ class Series:
 
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
-        self._dict: dict[str, Any] | None = None
+        self._cached_dict: dict[str, Any] | None = None
         self._read(folder.root / FILE)
 
     @property
@@ -216,10 +216,10 @@ class Series:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the form that is stored and served. Do not modify it, because it is cached."""
-        if self._dict is None:
+        if self._cached_dict is None:
             points = self._steps.ordered()
             columns = {"step": [int(point.x) for point in points], _STEP_TIME: [None] * len(points)}
-            self._dict = {
+            self._cached_dict = {
                 "every_s": self.every_s,
                 "steps_per_point": int(self._steps.width),
                 "saving_s": round(sum(self.saves.seconds.values(), 0.0), 3),
@@ -230,7 +230,7 @@ class Series:
                 "loss": self.loss,
                 "omitted": self._omitted,
             }
-        return self._dict
+        return self._cached_dict
 
     def newest(self) -> dict[str, float | None]:
         """The last point by step, with the means of all metrics; {} if there is none."""
@@ -243,7 +243,7 @@ class Series:
     def _touch(self) -> None:
         """Note a change, which outdates both the file and the cached result of `to_dict`."""
         self._changed = True
-        self._dict = None
+        self._cached_dict = None
 
     def _take_loss(self, attempt: int, loss: LastLoss) -> None:
         known_attempt, known_loss = self._loss or (0, None)

@@ -31,22 +31,22 @@ class LeaseFile:
         """
         self._path = path
         self._guarded = guarded
-        self._own = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(8)}"
+        self._owner_id = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(8)}"
         self._beat_s = lease_s / BEATS
         self._on_lost = on_lost
-        self._over = threading.Event()
+        self._released = threading.Event()
 
-        if not self._created():
+        if not self._try_to_create():
             self._wait_for_silence(lease_s)
             self._remove_old()
-            if not self._created():
+            if not self._try_to_create():
                 raise BlockingIOError(f"{path}: another process acquired it first")
 
         self._thread = threading.Thread(target=self._renew, name="lease-file", daemon=True)
         self._thread.start()
 
     def release(self) -> None:
-        self._over.set()
+        self._released.set()
         self._thread.join()
         if self._is_still_ours():
             self._path.unlink(missing_ok=True)
@@ -54,21 +54,21 @@ class LeaseFile:
     def confirm(self) -> bool:
         """Whether the lease is still ours; if not, `on_lost` is called. Raises OSError if that cannot be known."""
         try:
-            ours = self._path.read_text().startswith(self._own)
+            ours = self._path.read_text().startswith(self._owner_id)
         except FileNotFoundError:
             ours = self._guarded is not None and not self._guarded.exists()
         if not ours:
             self._on_lost()
         return ours
 
-    def _created(self) -> bool:
+    def _try_to_create(self) -> bool:
         """Try to create the file. O_EXCL is atomic on all common network file systems (NFS since version 3)."""
         try:
             handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError:
             return False
         with os.fdopen(handle, "w") as file:
-            file.write(f"{self._own} 0\n")
+            file.write(f"{self._owner_id} 0\n")
         return True
 
     def _wait_for_silence(self, lease_s: float) -> None:
@@ -97,11 +97,11 @@ class LeaseFile:
             return ""
 
     def _is_still_ours(self) -> bool:
-        return self._read().startswith(self._own)
+        return self._read().startswith(self._owner_id)
 
     def _renew(self) -> None:
         count = 0
-        while not self._over.wait(self._beat_s):
+        while not self._released.wait(self._beat_s):
             count += 1
             try:
                 if not self.confirm():
@@ -109,4 +109,4 @@ class LeaseFile:
             except OSError:
                 continue  # the server is unreachable for contenders too
             with contextlib.suppress(OSError), self._path.open("r+") as file:
-                file.write(f"{self._own} {count}\n")
+                file.write(f"{self._owner_id} {count}\n")

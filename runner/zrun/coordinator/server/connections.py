@@ -38,15 +38,15 @@ class IncompleteRequests:
 class LimitedHttp(HttpToolsProtocol):
     """An HTTP connection that enforces the limits.
 
-    It extends the callbacks of uvicorn's parser. `_wait` starts a timer that aborts the connection, and `_done` cancels
-    it once the request is complete.
+    It extends the callbacks of uvicorn's parser. `_start_timeout` starts a timer that aborts the connection, and
+    `_cancel_timeout` cancels it once the request is complete.
     """
 
     def __init__(self, unfinished: IncompleteRequests, **options: Any) -> None:
         super().__init__(**options)
         self._unfinished = unfinished
-        self._late: asyncio.TimerHandle | None = None
-        self._head = 0
+        self._timeout: asyncio.TimerHandle | None = None
+        self._header_bytes = 0
         """Bytes received of an incomplete request header."""
 
     def abort(self) -> None:
@@ -54,43 +54,43 @@ class LimitedHttp(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._wait()
+        self._start_timeout()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._done()
+        self._cancel_timeout()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        self._head += len(data)
+        self._header_bytes += len(data)
         super().data_received(data)
-        if self._head > LARGEST_HEAD and not self.transport.is_closing():
+        if self._header_bytes > LARGEST_HEAD and not self.transport.is_closing():
             self.transport.write(_TOO_LARGE)
             self.transport.close()
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        self._wait()
+        self._start_timeout()
 
     def on_headers_complete(self) -> None:
         super().on_headers_complete()
-        self._head = -(1 << 62)  # what follows is a body, which has limits of its own
+        self._header_bytes = -(1 << 62)  # what follows is a body, which has limits of its own
 
     def on_message_complete(self) -> None:
-        self._done()
-        self._head = 0
+        self._cancel_timeout()
+        self._header_bytes = 0
         super().on_message_complete()
 
     def handle_websocket_upgrade(self) -> None:
-        self._done()
+        self._cancel_timeout()
         super().handle_websocket_upgrade()
 
-    def _wait(self) -> None:
-        self._done()
-        self._late = self.loop.call_later(REQUEST_WITHIN_S, self.abort)
+    def _start_timeout(self) -> None:
+        self._cancel_timeout()
+        self._timeout = self.loop.call_later(REQUEST_WITHIN_S, self.abort)
         self._unfinished.begins(self)
 
-    def _done(self) -> None:
-        if self._late is not None:
-            self._late.cancel()
-            self._late = None
+    def _cancel_timeout(self) -> None:
+        if self._timeout is not None:
+            self._timeout.cancel()
+            self._timeout = None
         self._unfinished.ends(self)
