@@ -1,6 +1,14 @@
 """The checks of `zrun doctor --gpu`, which try zrun on this machine's GPUs and compare it with torchrun.
 
 A check whose feature is switched off is skipped, and each failure names the setting that switches off its cause.
+
+Each trial job gives an `Outcome`. Its `ranks` is empty if the training did not finish, so `if outcome.ranks` tests for
+success. Otherwise it has a dictionary for each rank:
+
+    weights      a digest of the final parameters
+    step_s       the median step time
+    contexts     the GPUs on which the rank has a CUDA context
+    overlapped   with a Session, the number of verified snapshots that were copied while training went on
 """
 
 from collections.abc import Iterator, Sequence
@@ -143,6 +151,10 @@ def _judge_step_time(plains: Sequence[Outcome], references: Sequence[Outcome]) -
 
 
 def _judge_pinning(outcome: Outcome) -> CheckResult:
+    """Judge the trial in which rank 0 pins `bytes` of host memory and forks, as a DataLoader does.
+
+    `child_bytes` is how much the pinning has added to the private memory of a forked child.
+    """
     pinning = outcome.pinning
     if not pinning:
         return CheckResult("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)

@@ -81,6 +81,7 @@ class GpuRuns:
         return _read(place / "gpus.json") or [], error
 
     def node_check(self, gpus: int) -> Outcome:
+        """Test computation and an all-reduce, with one process for each GPU."""
         place = self._new_place("node-check")
         port = str(free_port())
         command = [self._python, str(self._node_check), "127.0.0.1", port]
@@ -93,6 +94,10 @@ class GpuRuns:
         return _collect(place, ranks, self._run(place, [command]))
 
     def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome:
+        """Train under zrun, and allow one restart for each of the `faults`.
+
+        `mode` is `plain` for an unedited script, `pin` to try pinning host memory too, or `session` for a Session.
+        """
         place = self._new_place(f"zrun-{mode}")
         own_settings = [
             "nodes=1",

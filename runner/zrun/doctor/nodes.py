@@ -61,7 +61,16 @@ def _clocks(nodes: Mapping[str, Facts]) -> list[CheckResult]:
 
 
 def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """Turn the result of the node check into results for display."""
+    """Turn the result of the node check into results for display.
+
+    In the *node check*, idle nodes compute and all-reduce in pairs. Its result has these keys:
+
+        passed, busy      lists of nodes; the busy ones were not tested
+        faulty, unclear   node -> its error; for an unclear node, the cause may be elsewhere
+        slow              node -> a description of its low bandwidth
+        links             the pairs that fail only with each other
+        bandwidths        the `nodes` and `bytes_per_s` of each measured pair
+    """
     slow = result.get("slow", {})  # an older coordinator measures no bandwidth
     rates: dict[str, list[str]] = {}
     for pair in result.get("bandwidths", ()):

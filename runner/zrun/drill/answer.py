@@ -1,4 +1,8 @@
-"""Answers whether the job resumes exactly, and tells a wrong resume from a script that never repeats itself. Pure."""
+"""Answers whether the job resumes exactly, and tells a wrong resume from a script that never repeats itself. Pure.
+
+`zrun drill` runs a job without faults (the *baseline*), with faults (the *disturbed* run) and, if those two differ,
+without faults again (the *control*). It compares *aspects* of each step: samples, learning rates, losses and weights.
+"""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -29,7 +33,11 @@ class Answer:
 
 
 def _blame(compared: Comparison, control: Comparison | None) -> Answer:
-    """Blame the resume only for an aspect that is equal wherever no fault has interfered."""
+    """Blame the resume only for an aspect that is equal wherever no fault has interfered.
+
+    For example, if the control's losses differ from the baseline's, other losses after a resume prove nothing. Other
+    samples still do.
+    """
     # The first attempt has not resumed from a fault, so it can differ only by chance.
     by_chance = [difference for difference in compared.differences if difference.attempt == 1]
     by_chance += control.differences if control is not None else ()

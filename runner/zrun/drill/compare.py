@@ -1,6 +1,9 @@
 """Compares the samples, rates, losses and weights of two runs bit for bit, and finds the first difference.
 
 Those four are the *aspects* of a step. Anything that could not be compared is reported with the reason, never as equal.
+
+`zrun drill` makes both runs: the *baseline* without faults, and the *disturbed* run with faults. Start at `compare`.
+The file also defines `Check`, the result of the drill's two other comparisons (restores.py and saved_files.py).
 """
 
 from collections import defaultdict
@@ -110,7 +113,11 @@ class Check:
 
 
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
-    """Compare two runs, with every step that was repeated. With `until`, the weights and later steps are left out."""
+    """Compare each step of the disturbed run with the baseline's, as often as restarts have repeated it.
+
+    `until` is the last step before the disturbed run skipped a batch, if it skipped one. The runs are then meant to
+    diverge, so later steps and all weights are left out.
+    """
     baseline_steps = {(step.rank, step.step): step for step in baseline.steps if until is None or step.step <= until}
     disturbed_steps = [step for step in disturbed.steps if until is None or step.step <= until]
     tally = _Tally(baseline)
@@ -186,6 +193,8 @@ class _Tally:
 
         # Numbers are traced as text, so no deviation is tolerated.
         comparison = step_records.compare(before.record, now.record, {})
+        # Samples are the only values that are lists, namely of indices. Other samples would cause another loss or,
+        # where no loss was traced, other weights.
         effect = Part.LOSSES if Part.LOSSES in comparison.compared else Part.WEIGHTS
         if effect in comparison.identical and any(isinstance(change.now, list) for change in comparison.changes):
             # Only the indices differ: the resume reads a subset, or its skipping was taken for a prefetcher.
@@ -212,7 +221,11 @@ class _Tally:
         return Difference(change.part.value, name, now.step, now.rank, now.attempt, undisturbed=old, disturbed=new)
 
     def _name_tensors(self, label: str, old_prints: str, new_prints: str) -> str:
-        """Name the model's tensors that differ. The *prints* have a fingerprint of two characters for each tensor."""
+        """Name the tensors that differ in the model `label`.
+
+        A model's weights are traced as `digest:prints`, where the *prints* have two characters for each tensor. So
+        `a1b2c3` against `a1ffc3` means that the second of three tensors differs.
+        """
         names = self.baseline.tensors.get(label, [])
         if not len(old_prints) == len(new_prints) == 2 * len(names):
             return f"of {label}"

@@ -1,4 +1,7 @@
-"""Copies, compares and moves the files that a drill keeps. All functions may raise OSError."""
+"""Copies, compares and moves files, so that `zrun drill` can put the user's files back after each trial run.
+
+All functions may raise OSError.
+"""
 
 import errno
 import os

@@ -1,6 +1,10 @@
 """Injects faults from outside the ranks: a corrupt checkpoint, a killed agent or coordinator, a preemption.
 
-Each fires once the job completes its step. A process is killed only if it provably belongs to this drill.
+`zrun drill` tests a job's recovery with them. It follows the job through *traces*, in which the ranks record each step,
+and a fault is due once any rank has completed the fault's step. `Drill.comes` records each injection as a file in the
+folder `Drill.came`.
+
+A process is killed only if it provably belongs to this drill.
 """
 
 import os
@@ -61,7 +65,7 @@ class ExternalInjector:
                 return
 
     def is_over(self, traced: RunTrace) -> bool:
-        """Whether the job has got past the faults that were injected from outside."""
+        """Whether a new attempt has begun after each injected fault that ends an attempt."""
         injections = (read_json(self._drill.came / f"{fault.number}.json") for fault in self._ending)
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 

@@ -1,6 +1,7 @@
-"""Defines the fault kinds, parses `kind:rank=R,step=N`, and chooses default ranks and steps.
+"""Defines the faults with which `zrun drill` tests a job, parses `kind:rank=R,step=N`, and chooses ranks and steps.
 
-Faults are injected by `zrun.restart.drill.fault_injection` and `zrun.drill.external_faults`.
+A rank injects most faults itself (`zrun.restart.drill.fault_injection`). The drill's own process injects those that are
+marked `outside` (`zrun.drill.external_faults`).
 """
 
 import difflib
@@ -136,6 +137,7 @@ def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int, after: int 
     check_ranks(faults, ranks)
     schedule: list[ScheduledFault] = []
     for index, fault in enumerate(faults):
+        # With 30 steps and `after` 0, two faults fall on steps 10 and 20.
         step = fault.step or after + max(1, (steps - after) * (index + 1) // (len(faults) + 1))
         if step > steps:
             raise UsageError(
@@ -171,6 +173,7 @@ def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None,
         # With a snapshot, the resume would never read the damaged checkpoint.
         settings.append("checkpoint.memory_every=off")
     elif faults and start is not None:
+        # Aim for one snapshot before the first fault, and some steps after it that the resume has to repeat.
         steps_before_fault = min(fault.step for fault in faults) - start
         settings.append(f"checkpoint.memory_every={max(1, steps_before_fault * 2 // 3)} steps")
     if patience_s is None and {"hang", "spin"} & {*names}:

@@ -5,6 +5,13 @@ If this process dies, the watched ones can no longer change any file: their call
 
 Python's hooks would miss a shell's `rm` and a write from native code. The cost of seccomp is that the watched command
 cannot use `sudo`.
+
+`zrun drill` uses this to keep a file's original before a trial run changes it. One system call takes this course:
+
+    1. The kernel runs the program of `_filter`, and suspends the caller if the call may change a file.
+    2. `FileCalls._receive` gets the call's number and raw arguments.
+    3. `_changes` reads the paths from the caller's memory, and `_answer` gives each to the listener.
+    4. `_respond` lets the kernel carry out the call, or makes it fail.
 """
 
 import ctypes
@@ -43,7 +50,11 @@ class Change(Enum):
 
 
 class _Argument(NamedTuple):
-    """A path among a call's arguments: its position, and that of the descriptor of the folder that it starts in."""
+    """A path among a call's arguments: its position, and that of the descriptor of the folder that it starts in.
+
+    For `openat(folder, path, flags)`, `path` is 1 and `folder` is 0. Without a `folder`, a relative path starts in the
+    working directory.
+    """
 
     change: Change
     path: int

@@ -1,6 +1,15 @@
 """The record from which a drill's changes to files are undone, even by another process after a kill.
 
 originals.py writes it, and undo.py reads it. It has nothing to do with the coordinator's journal.
+
+A *drill* runs the user's job several times, and each run must find the same files. Each line is a JSON object with one
+of these sets of keys:
+
+    path, was, folder_time   a name is about to change; if its file was kept, `place` and `inode` are added
+    path, content, inode     a file is about to be written in place, and `content` is the path of its copy
+    store                    a folder for originals is about to be made on another file system
+    changed_since            the paths that someone else has changed after the drill was killed
+    undone                   everything is back
 """
 
 import json

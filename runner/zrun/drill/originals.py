@@ -1,4 +1,14 @@
-"""Keeps each file that a drill's run is about to change, so that everything can be put back as it was."""
+"""Keeps each file that a drill's run is about to change, so that everything can be put back as it was.
+
+A *drill* runs the user's job several times, and each run must find the same files. file_calls.py suspends each system
+call that would change a file, and calls `Originals.before`. That method protects two things:
+
+    the name      `_note` records whether the path existed, and keeps its file if the call would take the name away
+    the content   `_protect_content` keeps the bytes before the first write
+
+The *journal* (journal.py) is the list of these records. It *covers* a path if that path, or a folder around it, will
+already be put back as a whole.
+"""
 
 import errno
 import fnmatch
@@ -65,6 +75,7 @@ class Originals:
         self._copied: set[_Inode] = set()
         self._copied_bytes = 0
         self._stores = {_mount_point(self._folder): self.journal.originals}
+        """For each mount point, the folder that holds its originals. A hard link cannot cross mounts."""
 
     def before(self, change: Change, path: Path) -> None:
         """Prepare for a change. Raises OSError if it could not be undone, and so must not happen."""
@@ -112,6 +123,7 @@ class Originals:
         elif path in self.journal.was:  # a new folder
             if change is Change.REPLACE and _loses_name(change, path, status):
                 self._record(path, Was.NEW)
+        # The file keeps its name. Remember that it is the user's, for `_protect_content`.
         elif change in (*_WRITES, Change.LINK):
             self._names.setdefault(_inode(status), path)
         elif _loses_name(change, path, status):

@@ -1,6 +1,15 @@
 """Evaluates each fault of a finished drill: whether it was detected correctly, how fast, and at what cost.
 
 Recovery times and lost steps come from the ranks' traces, independently of what the job reports.
+
+A *drill* injects faults into a run of the job, whose ranks record each step in *traces*. `outcomes` takes each fault
+through three stages:
+
+    `_incidents_of`      finds the fault's incidents in the verdict, and claims them for this fault
+    `_check_detection`   checks their class and rank; `kind.classes` are the right classes, or empty if none is required
+    `_check_recovery`    checks that the next attempt has trained
+
+The faults in _NON_INTERRUPTING cause no restart, and each has its own check in place of the last two stages.
 """
 
 from collections.abc import Sequence
@@ -33,6 +42,7 @@ class Outcome:
 
     fault: ScheduledFault
     came: dict[str, Any]
+    """Has `at` (Unix time), `attempt` and `step`. Some faults add the poisoned `batch` or the damaged `checkpoint`."""
     incidents: list[dict[str, Any]] = field(default_factory=list)
     detected_s: float | None = None
     recovered_s: float | None = None

@@ -1,4 +1,12 @@
-"""The course of a drill: an undisturbed run, one with faults and, if they differ, a second undisturbed one."""
+"""The course of a drill: an undisturbed run, one with faults and, if they differ, a second undisturbed one.
+
+A *drill* tests whether a job resumes exactly. `Procedure.run` has these stages:
+
+1. Run the job without faults. This *baseline* shows which ranks and steps exist.
+2. Schedule the faults, and make the *disturbed* run with them.
+3. Compare the runs' steps, the state that each resume has restored and, if the steps are equal, the saved files.
+4. If a difference could be chance, run without faults again. What differs in this *control* too is not the resume's.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -37,6 +45,7 @@ class Procedure:
         self._say = say
         self._folder = runs.make_folder(request)
         self._step_due_at: float | None = None
+        """When to warn that no step was seen. It is None again after the first step or the warning."""
 
     def run(self, requested_faults: Sequence[faults.Fault]) -> Report:
         """Make the runs, compare them, and return the report.
@@ -158,6 +167,7 @@ class Procedure:
 
 def _saved_steps(result: RunResult) -> list[int]:
     """Return the steps after which the script has saved, as far as zrun has seen that."""
+    # The ledger is zrun's log of the script's saves. A `kind` of 0 marks a file that is no part of a checkpoint.
     entries = result.ledger()
     saves = (history.save_of(entry) for entry in entries if entry["event"] == "written" and entry["kind"])
     return [save.step for save in saves if save is not None and save.step]

@@ -1,7 +1,14 @@
-"""Makes a drill leave the user's files as it found them, however it ends.
+"""Makes `zrun drill`, which runs a job several times, leave the user's files as it found them, however it ends.
 
-The runs are started by a *keeper*, a child of the command in a session of its own. It outlives a command that is
-killed, stops the run and puts the files back. If the keeper is killed too, the next drill in that folder does that.
+The runs are started by a *keeper*, a child of the `zrun drill` command in a session of its own. It is unrelated to the
+shim. If the command is killed, the keeper stops the run and puts the files back. If the keeper is killed too, the next
+drill in that folder puts them back, from the *journal* that lists the run's changes.
+
+The functions nest like this:
+
+    in_keeper          forks the keeper
+        only_drill     holds the folder's lock for the whole drill
+            protected  surrounds each run: keeps every file before it is changed, and restores it afterwards
 """
 
 import errno

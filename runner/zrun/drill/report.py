@@ -1,4 +1,8 @@
-"""Formats a drill's results as a short text report or as JSON."""
+"""Formats a drill's results as a short text report or as JSON.
+
+A *drill* runs a job without faults (the *baseline*) and with faults (the *disturbed* run), and compares *aspects* of
+their steps, such as losses and weights. The text has three parts: `heading`, a table of `rows`, and `format_summary`.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
@@ -57,7 +61,9 @@ class Report:
     control: RunResult | None = None
     """The second undisturbed run, if one was needed."""
     restores: Check = field(default_factory=Check)
+    """Whether each resume began with the state that the same run had earlier at that step."""
     files: Check = field(default_factory=Check)
+    """Whether both runs saved the same tensors to their files."""
 
     @property
     def passed(self) -> bool:
@@ -183,7 +189,10 @@ def _describe_failure(report: Report) -> str:
 
 
 def _explain(report: Report) -> list[str]:
-    """Say how the drill has told the resume from chance, and what to do."""
+    """Say how the drill has told the resume from chance, and what to do.
+
+    `wrong` is the first difference that the resume has caused, and `by_chance` the first that appeared without a fault.
+    """
     wrong = report.answer.wrong
     by_chance = report.answer.by_chance
     lines = []

@@ -1,6 +1,13 @@
 """Compares the state that each resume begins with, and the state that the same run had at that step. Pure.
 
 Both come from one run, so they are equal after a correct resume even if the kernels are not deterministic.
+
+`zrun drill` runs a job without faults (`baseline`) and with faults (`disturbed`). The ranks record digests of their
+state before and after updates. Suppose that attempt 2 resumes from a checkpoint of step 20. Its state before update 21
+is then compared with these states of attempt 1:
+
+    before update 21   if attempt 1 got that far
+    after update 20    for the values that the baseline leaves unchanged between the two updates
 """
 
 from collections.abc import Iterator
@@ -55,7 +62,8 @@ def _first_values(
 ) -> Iterator[tuple[int, str, str]]:
     """Yield the step, name and digest of each value, from before its first update after the resume.
 
-    A GAN's second optimizer has that update in the following step.
+    Usually all come from the first resumed step. But a GAN's second optimizer makes its update after the one that
+    completes the step, so its state, which has OTHER_UPDATE in its name, is recorded under the following step.
     """
     if not resumed_at:
         return

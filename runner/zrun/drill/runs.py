@@ -1,6 +1,9 @@
 """Runs the user's job or command once for a drill, with or without faults.
 
 The runs live in `drills/NAME-TIME/`. They do not affect the job's own runs, checkpoints or entry in `zrun ls`.
+
+A *drill* tests a job's recovery by comparing a run without faults and a run with faults. In both, each rank writes a
+*trace*, with digests of every step.
 """
 
 import signal
@@ -82,6 +85,7 @@ class RunResult:
     came: dict[int, dict[str, Any]] = field(default_factory=dict)
     """Fault number -> when and where it was injected."""
     too_long: bool = False
+    """The drill has stopped the run at its time limit."""
     ended_early: bool = False
     """The drill has stopped it, after the steps that were asked for."""
     trainings: int = 1
@@ -97,7 +101,7 @@ class RunResult:
         return str(self.verdict.get("state") or "unknown")
 
     def ledger(self) -> list[Entry]:
-        """Read what zrun has seen of the script's saves."""
+        """Read the *ledger*, which is zrun's log of the script's saves."""
         node = next(self.run.root.glob("node-*"), None) if self.run is not None else None
         return Ledger(node, 0, 0).read() if node is not None else []
 
@@ -149,6 +153,8 @@ class Run:
         self._runs = folder / name
         self._log = folder / f"{name}.log"
 
+        # `Drill` has the settings for the ranks. Given a number of steps, they wait there to be stopped; with 0, they
+        # train on.
         can_wait = not any(fault.kind.outside for fault in faults)  # a rank that waits cannot save at a preemption
         self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
         if baseline is not None:

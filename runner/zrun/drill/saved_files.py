@@ -1,4 +1,8 @@
-"""Compares the tensors in the files that two runs of a drill have saved. They are a training's real result."""
+"""Compares the tensors in the files that two runs of a drill have saved. They are a training's real result.
+
+A *drill* runs a job without and with faults, to test its resume. If the results differ, a second run without faults,
+the *control*, shows which files vary anyway.
+"""
 
 from pathlib import Path
 from typing import Final
@@ -26,6 +30,7 @@ class SavedFiles:
         digests = {"/" / path.relative_to(aside): digest_tensors(path) for path in files}
         self.tensors = {path: tensors for path, tensors in digests.items() if tensors}
 
+        # The ledger is zrun's log of the script's saves. Replaying it gives each file's kind and latest save.
         saved_files = history.replay(result.ledger())
         self.steps = {path: file.save.step for path, file in saved_files.items() if file.save is not None}
         checkpoints = {path for path, file in saved_files.items() if file.kind is Kind.STATE}

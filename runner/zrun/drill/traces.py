@@ -9,6 +9,11 @@ Each rank has one file per attempt. One key gives the kind of a line:
     tensors    the names of the tensors of some models, and those that are `unread`
     waits      it has done the steps that the drill asks for
     ended      its Session has ended; see FinalState
+
+A *drill* runs a job without and with faults, and compares the runs by these traces. Each line is a JSON object.
+
+A step has two numbers. `step` is its place in the whole training, and `counted` is the rank's own count. They differ if
+the script has resumed without zrun seeing it: after a checkpoint of step 20, step 21 is then counted as 1.
 """
 
 from dataclasses import dataclass, field
@@ -71,13 +76,15 @@ class RunTrace:
     tensors: dict[str, list[str]] = field(default_factory=dict)
     """The names of each model's tensors."""
     unread: set[str] = field(default_factory=set)
+    """The names of the weights that the ranks could not read."""
     waiting_attempt: int = 0
     """The attempt in which a rank waits to be stopped."""
     framework: bool = False
     """Trainer, Lightning or another framework has counted the steps."""
     _losses: dict[tuple[int, int, int], dict[str, Value]] = field(default_factory=dict)
+    """(attempt, rank, counted step) -> the step's losses by name."""
     _before: dict[tuple[int, int, int], State] = field(default_factory=dict)
-    """By attempt, rank and counted step, like the losses."""
+    """(attempt, rank, counted step) -> the state before the step's updates."""
 
     @property
     def attempt(self) -> int:
@@ -124,7 +131,8 @@ class RunTrace:
     def resumed_at(self, attempt: int) -> int | None:
         """Return the step at which the attempt has resumed, or None if it has started over.
 
-        That is its first step after a gap, because a script may make steps that warm up before it loads a checkpoint.
+        A script may warm up before it loads a checkpoint, so this is the first step after a gap. The steps 21, 22 and
+        the steps 1, 2, 21, 22 both give 21. In a job that starts at 1, the steps 1, 2, 3 give None.
         """
         steps = {step.step for step in self.steps if step.attempt == attempt}
         return min((step for step in steps if step > self.start and step - 1 not in steps), default=None)

@@ -2,6 +2,9 @@
 
 Two things are restored, in this order: the *content* of each file that the run has written in place, and each *name*
 that it has created, removed or given to another file. originals.py has kept what is needed for both.
+
+A *drill* runs the user's job several times, and each run must find the same files. The *journal* (journal.py) lists one
+run's changes. What the run has written goes to a folder called `aside`, so that the runs can be compared.
 """
 
 import os
@@ -23,8 +26,11 @@ class _ChangedSinceError(OSError):
 def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list[str]:
     """Move the run's files below `aside`, restore the originals, and return what could not be restored.
 
-    The run's files on other file systems are deleted. `after_kill`, whatever has changed since stays as it is. The
-    originals are deleted only if all are back.
+    A file of the run that is on another file system than `aside` is deleted instead. The kept originals are deleted
+    only once all of them are back.
+
+    `after_kill` says that the journal was left by a drill that was killed. The user may have worked on since, so a file
+    that has changed after the kill stays as it is.
     """
     if not journal.path.exists():
         return []
@@ -48,6 +54,7 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
 
 
 def _restore_all(journal: Journal, aside: Path) -> list[str]:
+    # A name needs no step of its own if a folder around it is put back as a whole.
     names = sorted((path for path in journal.was if not journal.covers(path.parent)), reverse=True)
     steps: list[tuple[Path, Callable[[], None]]] = [
         *((path, partial(_restore_content, journal, path, aside)) for path in journal.contents),
@@ -115,6 +122,12 @@ def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
 
 
 def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
+    """Make `path` what it was before the run.
+
+    NEW_FOLDER   it did not exist: remove it if it is empty by now
+    KEPT         it existed, and the drill has the original: bring that back
+    NEW          it did not exist: move the run's file aside
+    """
     was = journal.was[path]
     current = copies.status(path)
     if was is Was.NEW_FOLDER:

@@ -1,6 +1,9 @@
 """Benchmarks collectives to measure link bandwidth and latency, and caches the results.
 
 Results are cached per host, or per coordinator if its nodes were measured.
+
+`zrun plan` estimates communication times from them. A second benchmark, `measure_wraps`, times the user's model with
+different FSDP wrap policies, and is not cached.
 """
 
 import socket
@@ -57,6 +60,7 @@ def fit_link(rows: list[dict[str, Any]], ranks: int) -> tuple[float, float]:
         rows_by_size = sorted((row for row in rows if row["op"] == op), key=lambda row: int(row["bytes"]))
         small = rows_by_size[0]
         large = rows_by_size[-1]
+        # In each round of a ring, a rank sends (ranks - 1) / ranks of the message. An all-reduce has two rounds.
         extra_bytes = ROUNDS[op] * (ranks - 1) / ranks * (large["bytes"] - small["bytes"])
         # On a busy machine the small size can take as long as the large one, so the difference needs a floor.
         rates.append(extra_bytes / max(large["seconds"] - small["seconds"], large["seconds"] * 0.01))
@@ -65,7 +69,11 @@ def fit_link(rows: list[dict[str, Any]], ranks: int) -> tuple[float, float]:
 
 
 def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
-    """Convert a benchmark's output. A node's ranks send concurrently, so its inter-node bandwidth is their sum."""
+    """Convert a benchmark's output. A node's ranks send concurrently, so its inter-node bandwidth is their sum.
+
+    `output["local"]` is the number of ranks per node. `intra` and `inter` are flat lists of seconds: all `sizes` of the
+    first of the `ops`, then all of the second, and so on.
+    """
     local = int(output["local"])
     nodes = int(output["nodes"])
     sizes = [(op, size) for op in output["ops"] for size in output["sizes"]]

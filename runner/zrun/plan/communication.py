@@ -19,7 +19,10 @@ ROUNDS: Final = {"all_gather": 1, "reduce_scatter": 1, "all_reduce": 2, "broadca
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """A group with `local` ranks on each of `nodes` nodes. `side_by_side` such groups share a node's adapters."""
+    """A group with `local` ranks on each of `nodes` nodes. `side_by_side` such groups share a node's adapters.
+
+    With 8 ranks per node, a group of 4 is `Ring(4, 1, 2)`, and a group of 16 is `Ring(8, 2, 1)`.
+    """
 
     local: int
     nodes: int
@@ -69,7 +72,10 @@ def group_ring(size: int, layout: Layout) -> Ring:
 
 
 def replica_ring(group: int, layout: Layout) -> Ring:
-    """Return the ring of the ranks that hold the same shard in different groups."""
+    """Return the ring of the ranks that hold the same shard in different groups.
+
+    With 2 nodes of 8 ranks and groups of 4, these are ranks 0, 4, 8 and 12, which make `Ring(2, 2, 4)`.
+    """
     replicas = layout.world // group
     local = min(max(1, layout.per_node // group), replicas)
     return Ring(local, replicas // local, layout.per_node // local)
@@ -78,13 +84,18 @@ def replica_ring(group: int, layout: Layout) -> Ring:
 def list_collectives(
     choice: Choice, model: Model, recipe: Recipe, layout: Layout, accumulate: int, sync: str
 ) -> list[Collective]:
-    """List one optimizer step's collectives. Sharded gradients are reduced in every backward unless `sync` is last."""
+    """List one optimizer step's collectives. Sharded gradients are reduced in every backward unless `sync` is last.
+
+    `choice` is a sharding strategy with its group size. The strategy's flags `optimizer`, `gradients` and `parameters`
+    say which state it shards. `recipe` gives the bytes per element, and `accumulate` the backward passes per step.
+    """
     parameters = model.params * recipe.gather_bytes
     gradients = model.trainable * recipe.reduce_bytes
     strategy = choice.strategy
     world_ring = group_ring(layout.world, layout)
     buckets = max(1, -int(-gradients // DDP_BUCKET_BYTES))  # rounded up
 
+    # The cases are DDP, then ZeRO-1 and ZeRO-2, and then the strategies that shard the parameters too.
     if not strategy.optimizer:
         collectives = [Collective("all_reduce", "gradients", gradients, buckets, world_ring)]
     elif not strategy.parameters:
@@ -101,7 +112,11 @@ def list_collectives(
 def _sharded(
     choice: Choice, model: Model, sizes: tuple[float, float], layout: Layout, accumulate: int, sync: str
 ) -> list[Collective]:
-    """List FSDP's collectives: all-gather for forward, again for backward if resharded, then reduce-scatter."""
+    """List FSDP's collectives: all-gather for forward, again for backward if resharded, then reduce-scatter.
+
+    Each collective is called once per *unit*, which is a module that FSDP wraps. The *root* has the other parameters.
+    `sizes` are the bytes of all parameters and of all gradients.
+    """
     parameters, gradients = sizes
     strategy = choice.strategy
     group = choice.shard_group
@@ -111,6 +126,7 @@ def _sharded(
 
     collectives = [Collective("all_gather", "parameters, forward", accumulate * parameters, accumulate * units, ring)]
     if strategy.gathers_by_unit:
+        # hpZ gathers from a secondary copy of the parameters, which is sharded within the node.
         backward_ring = group_ring(choice.secondary, layout) if choice.secondary else ring
         # The root stays gathered from its forward on.
         share = 1 - model.root.params / model.params if model.units else 1.0

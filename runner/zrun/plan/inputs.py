@@ -27,14 +27,18 @@ class PlanInputs:
     model: Model
     wraps: dict[str, Model]
     recipe: Recipe
+    """The dtype of each kind of training state."""
     place: Layout
+    """The number of ranks, in all and per node."""
     memory: int | None
+    """The bytes of device memory per rank."""
     options: TrainingOptions
     activations: Activations | None
     shape: Shape | None
     micro_batch: int
     sequence: int | None
     checkpointing: str
+    """Activation checkpointing: `none` or `full`."""
     routing: str
     links: Links
     speed: Speed
@@ -55,7 +59,11 @@ def resolve_inputs(
     measured: RunHistory,
     configured_s: float | None = None,
 ) -> PlanInputs:
-    """Fill in all defaults. Raises UsageError if a required value is missing or values conflict."""
+    """Fill in all defaults. Raises UsageError if a required value is missing or values conflict.
+
+    A value comes from `plan` if the user has given it, otherwise from what was `measured` in earlier runs, and
+    otherwise from a default. `counted` are the activations of a traced forward pass, which replace the estimate.
+    """
     if plan.world is None:
         raise UsageError("the number of ranks is unknown", "give --world, or nodes and nproc_per_node in the job file")
 
@@ -176,6 +184,7 @@ def _failure_model(
         stall, origins["stall_s"] = _stall(checkpoint_cost)
     if stall is None:
         return None, origins
+    # Training pauses only for the stall. The checkpoint is usable once the rest of the save has ended too.
     lag = max(0.0, (checkpoint_cost.save_s or 0.0) - stall)
     return FailureModel(layout.nodes, failures, detection, restart, stall, lag), origins
 

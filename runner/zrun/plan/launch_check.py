@@ -1,6 +1,10 @@
 """Checks a job against its plan: warnings before launch, and a comparison with the first measured steps.
 
 The inputs are the JSON of `zrun plan` and of a rank's first steps (core/ipc/first_steps.py).
+
+The plan's `choices` have one *row* for each sharding strategy and group size. A row's `fits` is `yes`, `barely` (only
+without headroom) or `no`. The plan's `ettr` has the `expected` share of productive time (ETTR) at the best checkpoint
+interval, `interval_s`, and under `configured` the same two values for the job's own interval.
 """
 
 from collections.abc import Mapping

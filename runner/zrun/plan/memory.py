@@ -42,9 +42,12 @@ class TrainingOptions:
 
     accumulate: int = 1
     sync: str = "every"
+    """Which backward passes of a step reduce the gradients: `every` or `last`."""
     optimizer: str = "foreach"
     ddp_buckets: str = "copy"
+    """Whether DDP's buckets are a `copy` of the gradients, or the gradients are a `view` of the buckets."""
     headroom: float = 0.1
+    """The share of device memory to leave free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +99,10 @@ class PeakMemory:
 
 
 def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> PersistentMemory:
-    """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5). hpZ adds a second copy."""
+    """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5). hpZ adds a second copy.
+
+    `choice` is a sharding strategy with its group size, and `recipe` gives the bytes per parameter of each state.
+    """
     group = choice.shard_group
     strategy = choice.strategy
     parameters = model.params * recipe.parameter_bytes / (group if strategy.parameters else 1)

@@ -1,4 +1,11 @@
-"""Describes a model by its parameter counts and wrap units, and parses `--wrap`."""
+"""Describes a model by its parameter counts and wrap units, and parses `--wrap`.
+
+A *wrap unit* is a module that FSDP gathers as a whole. The *root* has the parameters that are in no unit. `zrun plan`
+takes the units' sizes as `--wrap`, whose parser is the second half of this file:
+
+    sequence   terms separated by `,` or `+`
+    term       a size (`420M`), a repeated term (`3x420M`), or a sequence in parentheses
+"""
 
 import re
 from collections.abc import Sequence

@@ -1,6 +1,7 @@
-"""Reads a model's size from safetensors files, their index or a checkpoint.
+"""Reads a model's size for `zrun plan`, from safetensors files, their index or the manifest of a zrun checkpoint.
 
-Only headers are read, so torch is not needed. The training dtypes come from the recipe, not from these files.
+Only headers are read, so torch is not needed. The result counts parameters, not bytes, because the training may use
+other dtypes than these files.
 """
 
 import json

@@ -1,4 +1,8 @@
-"""Determines a model's size from explicit counts, a MODULE:CALLABLE, safetensors files or an earlier attempt."""
+"""Determines a model's size from explicit counts, a MODULE:CALLABLE, safetensors files or an earlier attempt.
+
+`zrun plan` also needs the model's *units*, the modules that FSDP gathers as a whole. A *wrap* is one way to divide the
+model into units. One wrap is chosen for the plan, and the others are shown for comparison.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -98,7 +102,14 @@ def _from_counts(plan: Plan, params: int, units: tuple[int, ...], source: str) -
 
 
 def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
-    """Have model_probe.py build the model in the job's interpreter, and choose among the wraps that it finds."""
+    """Have model_probe.py build the model in the job's interpreter, and choose among the wraps that it finds.
+
+    The probe answers with these keys:
+
+        whole         [parameters, trainable parameters] of the model
+        wraps         such a pair for each unit, under `layer` (innermost ModuleLists) and `superblock` (outermost)
+        activations   bytes `per_sample` and `fixed`, if a loss was given
+    """
     probe = subprocesses.run(
         [context.python, str(subprocesses.HERE / "model_probe.py"), str(plan.model), plan.loss or ""],
         context.workdir,

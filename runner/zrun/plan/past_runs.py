@@ -1,4 +1,8 @@
-"""Reads measured detection, recovery and save times from the verdict.json of earlier runs."""
+"""Reads measured detection, recovery and save times from the verdict.json of earlier runs.
+
+`zrun plan` uses them in place of assumed values. A save has two rates: *staging* is the copy to host memory, which
+blocks the training, and *storage* is the whole write.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,4 +1,14 @@
-"""Builds the result of `zrun plan --json`: memory, communication and step time per strategy, and expected ETTR."""
+"""Builds the result of `zrun plan --json`: memory, communication and step time per strategy, and expected ETTR.
+
+The formulas are in the neighbouring modules. The result uses these terms:
+
+    choice   a sharding strategy with its group size; each gets one row
+    recipe   the dtypes of parameters, gradients and optimizer state
+    wrap     a way to divide the model into the *units* that FSDP gathers as a whole
+    wire     communication, within a node (`intra`) or between nodes (`inter`)
+    stall    the time for which a checkpoint pauses the training
+    ETTR     the effective training time ratio: the share of the time that goes into steps which are kept
+"""
 
 import math
 from dataclasses import replace

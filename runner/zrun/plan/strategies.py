@@ -19,9 +19,12 @@ class Strategy:
     parameters: bool
     grouped: bool = False
     gathers_by_unit: bool = False
-    """Parameters are gathered for only one unit at a time."""
+    """Parameters are gathered for only one wrapped module at a time."""
 
 
+# The last four are variants of zero3. `fsdp-noreshard` keeps the gathered parameters from forward to backward. `hsdp`
+# and `mics` shard within groups, which are replicas of each other. `hpz` keeps a second sharded copy of the parameters
+# within each node, from which backward gathers.
 STRATEGIES: Final = {
     strategy.name: strategy
     for strategy in (

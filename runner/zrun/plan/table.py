@@ -1,4 +1,9 @@
-"""Formats a plan, which is the JSON object of result.py, as text. Sizes are in GB of 10^9 bytes."""
+"""Formats a plan, which is the JSON object of result.py, as text. Sizes are in GB of 10^9 bytes.
+
+`zrun plan` prints a heading, a table and a footer. The table has a row for each *choice*, which is a sharding strategy
+with its group size. The footer compares *wraps*, the ways to divide the model into FSDP's units. It also gives the best
+checkpoint interval by the formulas of Daly and Young, and the *ETTR*, the share of the time that is productive.
+"""
 
 from typing import Any
 

@@ -2,6 +2,9 @@
 
 Every pod runs an agent. Pod 0 also submits the job and exits with its result; see cli/launcher/kubernetes.py.
 Kubernetes only replaces pods, and zrun decides on restarts. The coordinator, volume and token are in deploy/kubernetes.
+
+`flags` are the OPTIONS that the user has given after `--`. `request.spec` is zrun's job, and `request.again` has the
+options that are passed on to `zrun launch`, such as --set.
 """
 
 from collections.abc import Iterator, Sequence
@@ -75,6 +78,7 @@ def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
         # Also makes the delay before a replacement grow with that pod's failures, not with those of all pods.
         "backoffLimitPerIndex": OTHER_FAILURES,
         "maxFailedIndexes": 0,
+        # The first matching rule applies. `Ignore` replaces the pod without counting the failure.
         "podFailurePolicy": {"rules": [disrupted, on_exit("FailJob", "In"), on_exit("Ignore", "NotIn")]},
         "template": pod,
     }

@@ -1,4 +1,8 @@
-"""Builds the pod template of a job on Kubernetes."""
+"""Builds the pod template of a job on Kubernetes.
+
+Each pod is one node. Its main container runs `zrun launch --on kubernetes`, and reads the job file from an annotation.
+job.py calls `build_pod`, merges the user's own template into the result, and then calls `add_token_container`.
+"""
 
 import copy
 import math
@@ -23,9 +27,11 @@ LITTLE_SHM: Final = "8Gi"
 SHM_MARGIN_MIB: Final = 64
 """`resources.shm` must still be free when zrun has created its own files."""
 NOTICE: Final = "/run/zrun/notice"
+"""The file in which the preStop hook tells zrun why the pod ends."""
 TOKEN: Final = "/run/zrun/token"  # noqa: S105 - a path
 """The workload's own token, which `add_token_container` writes."""
 ALIVE: Final = "/run/zrun/alive"
+"""The file that the agent keeps rewriting, for Kubernetes' probes."""
 _LIVENESS_TIMEOUT_S: Final = 60
 _ANNOTATIONS: Final = "/etc/zrun/pod/annotations"
 _PRE_STOP: Final = (

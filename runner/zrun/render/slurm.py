@@ -71,6 +71,7 @@ def render(request: RenderRequest) -> RenderResult:
     """Return the batch script, with hints for the user. Raises UsageError for options that contradict the job file."""
     flags = job_options(request.spec) | _options(request.options)
     hints: list[str] = []
+    # The order matters: `_wants_no_kill` looks for container options, which `_agent_options` removes from `flags`.
     no_kill = _wants_no_kill(request.spec, flags, hints)
     agents = _agent_options(request, flags, hints)
     _check_time(request.spec, flags.get("--time"))
@@ -82,6 +83,7 @@ def render(request: RenderRequest) -> RenderResult:
     launch = f"{shlex.quote(request.zrun)} launch --on slurm"
     script_arguments = ["--", *request.without_secrets(request.arguments)] if request.arguments else []
     redirections, documents = _carry(request)
+    # `request.again` has the options that are passed on to `zrun launch`, such as --set.
     words = [
         shlex.join(request.without_secrets(request.again)),
         *redirections,
@@ -97,7 +99,16 @@ def render(request: RenderRequest) -> RenderResult:
 
 
 def _carry(request: RenderRequest) -> tuple[list[str], str]:
-    """Return the shell's words that give `zrun launch` its files as here-documents, and those documents."""
+    """Return the shell's words that give `zrun launch` its files as here-documents, and those documents.
+
+    With a job file and variables, the script then reads:
+
+        zrun launch ... --stdin <<'END' --env-file /dev/fd/3 3<<'END' job.yaml &
+        (the job file)
+        END
+        (the variables)
+        END
+    """
     # The second ends in the descriptor 3, so that its here-document becomes `3<<'END'`.
     contents = {"--stdin ": request.text, "--env-file /dev/fd/3 3": format_env_file(request.variables)}
     words = []
@@ -215,10 +226,13 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
 
 
 def _wants_no_kill(spec: JobSpec, flags: dict[str, str | None], hints: list[str]) -> bool:
-    """With `--no-kill`, a job that has lost a node can replace it, or has the time to write its snapshot.
+    """Return whether to ask for `--no-kill`, with which Slurm keeps the allocation when a node fails.
 
-    But its agents must requeue it if that was the first node (launch/supervisor/batch_host.py), and a container may
-    lack scontrol. There, a job that needs all its nodes leaves the requeue to Slurm.
+    Normally zrun asks for it, so that the job can replace the node or has time to write its snapshot. If the lost node
+    was the first, the agents must then requeue the job with scontrol (launch/supervisor/batch_host.py).
+
+    A container may lack scontrol. So a job in containers that needs every one of its several nodes does without the
+    option, and Slurm requeues it.
     """
     in_container = spec.image or any(name.startswith((*_CONTAINER_OPTIONS, "--agent-wrapper")) for name in flags)
     allocated = spec.nodes_max + spec.placement.spares

@@ -2,6 +2,9 @@
 
 core/field_effects.py has an *entry* for each such field, or for one form of its value. zrun warns about a job's entries
 that turn out to have no effect on its script.
+
+For example, the entry of `checkpoint.every: 500 steps` is the field's name, while `2 epochs` has the entry
+EVERY_EPOCHS. The kinds of script are those such as a plain loop, a framework and a Session.
 """
 
 from collections.abc import Iterator

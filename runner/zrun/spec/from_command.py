@@ -1,4 +1,9 @@
-"""Turns a command line into the text of a job file, for `zrun init`."""
+"""Turns a command line into the text of a job file, for `zrun init`.
+
+For example, `torchrun --nproc-per-node 8 train.py` becomes `run: train.py` and `nproc_per_node: 8`. A `Translation`
+collects such fields as its `settings`. A *tool* is an installed program without a launcher in front. It may start ranks
+itself, so it runs once per node.
+"""
 
 import os.path
 from collections.abc import Callable
@@ -37,6 +42,7 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
     # Loading checks the job and normalizes its values. Only the fields that the command has set are written.
     all_fields = JOB.show(load_command(replace(translation, workdir=Path.cwd()), name))
     fields: dict[str, Any] = {}
+    # Copy each dotted path, such as `restart.max_restarts`, from one nested dictionary to the other.
     for path in translation.settings:
         *parents, last = path.split(".")
         source = all_fields

@@ -1,4 +1,11 @@
-"""Checks that a job's working directory, script, interpreter and secrets exist on this machine."""
+"""Checks that a job's working directory, script, interpreter and secrets exist on this machine.
+
+`check_machine` reports each problem at its place in `root`, the parsed job file. `caller` is the environment of the
+user's shell. The file also chooses the interpreter for a job that names none, in `with_active_python`.
+
+Both ask an interpreter for its versions. In the answer, torch is `none` if it is not installed, and `unknown` if its
+version could not be read, which is not held against it.
+"""
 
 import importlib.util
 import os
@@ -87,9 +94,10 @@ def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], p
 
 
 def with_active_python(spec: JobSpec, caller: Mapping[str, str]) -> JobSpec:
-    """Record the caller's Python in a job that names none, if zrun is installed apart.
+    """Record the Python on the caller's PATH in a job that names none, if zrun is installed apart.
 
-    Raises SpecError if the ranks depend on that Python and cannot use it. They never fall back to zrun's own.
+    *Apart* means by pipx or `uv tool`, in an environment that is not meant for training. The ranks never fall back to
+    that environment, so this raises SpecError if they depend on the caller's Python and cannot use it.
     """
     if spec.python is not None or not is_installed_apart():
         return spec
@@ -187,7 +195,7 @@ def _describe_problem(version: str, torch: str) -> str:
 
 
 def _probe_python(python: str, workdir: str, caller: Mapping[str, str]) -> tuple[str, str] | str:
-    """The interpreter's Python and torch versions, or why it did not answer."""
+    """Return the pair (Python version, torch version), or a string that says why the interpreter did not answer."""
     command = [shutil.which(python, path=caller.get("PATH")) or python, "-c", _VERSION_PROBE]
     try:
         child = subprocess.Popen(

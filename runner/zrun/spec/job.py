@@ -1,6 +1,10 @@
 """The resolved job specification, with defaults applied and units converted to seconds and bytes.
 
 These immutable structs are serialized as JSON and msgpack.
+
+`JobSpec`, near the end, is the whole job. Most other structs are one block of job.yaml each, such as `restart:`.
+fields.py describes every field for users, so the notes here cover only how a value is stored. An attribute that ends in
+`_explicit` says that the user has set the field, even if to its default.
 """
 
 from typing import Any, Final, Literal
@@ -305,7 +309,7 @@ class JobSpec(_Data, frozen=True):
     once_per_node: bool = False
     """`run` is a command as the user would type it, so it gets none of torchrun's variables."""
     active_python: str | None = None
-    """The Python that was active at the launch, if zrun is installed apart. A resume from another shell keeps it."""
+    """The Python that was active at the launch, if pipx or `uv tool` has installed zrun. A resume keeps it."""
 
     @property
     def secret_names(self) -> list[str]:
@@ -334,7 +338,10 @@ class JobSpec(_Data, frozen=True):
 
     @property
     def is_typed_command(self) -> bool:
-        """Whether rank 0 is a command with zrun in front of it, or a stage of one, and no launcher's or job file's."""
+        """Whether rank 0 is a command that the user has typed after `zrun`, or a Python program that this command runs.
+
+        It is False for a job file, and for the ranks of a launcher that zrun has taken over.
+        """
         torchrun = self.torchrun
         return self.once_per_node and torchrun is not None and (torchrun.is_stage or not torchrun.taken_over)
 

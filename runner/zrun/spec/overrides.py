@@ -1,4 +1,8 @@
-"""Applies `--set a.b=c` and `-e K[=V]` to a job file. Errors are attributed to the option."""
+"""Applies `--set a.b=c` and `-e K[=V]` to a job file. Errors are attributed to the option.
+
+`--set` edits the parsed YAML tree before the fields are read, so its values are checked like those in the file. `table`
+describes the job's fields: a `Block` has fixed keys, and a `MapOf`, such as `env`, has the user's keys.
+"""
 
 from collections.abc import Mapping, Sequence
 

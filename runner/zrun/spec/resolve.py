@@ -1,4 +1,11 @@
-"""Resolves the parts of a job's tree that depend on its surroundings: variables, and another launcher's command."""
+"""Resolves the parts of a job's tree that depend on its surroundings: variables, and another launcher's command.
+
+The *tree* is the parsed YAML, in which each node has a `span`: its place in the file or in an option. load.py calls two
+passes over it, each of which returns a new tree and adds any mistakes to `problems`:
+
+1. `expand_variables` replaces `$NAME` and `~`, and splits `run` into words.
+2. `translate_run` turns `run: torchrun --nproc-per-node 8 train.py` into `run: train.py` and `nproc_per_node: 8`.
+"""
 
 import shlex
 from collections.abc import Callable, Mapping
@@ -24,7 +31,14 @@ def expand_variables(
     notify: Callable[[str], None],
     problems: Problems,
 ) -> tuple[MappingNode, dict[str, str]]:
-    """Return the expanded tree and the job's whole environment. `given` holds the `-e` values, which win."""
+    """Return the expanded tree and the job's whole environment. `given` holds the `-e` values, which win.
+
+    `caller` is the environment of the user's shell. A value in `env` is expanded according to its quotes:
+
+        none     always, with a notice if it takes something from the shell
+        double   only if it refers to nothing but the job's own variables
+        single   never
+    """
     variables = Variables({**caller, **given}, list_secrets(root))
     # `env` comes first, in its order, because the other fields may refer to its variables.
     if isinstance(block := root.get("env"), MappingNode):
@@ -135,7 +149,12 @@ def _is_true(root: MappingNode, name: str) -> bool:
 
 
 def _merge_place(root: MappingNode, translation: Translation, workdir: Path, span: Span) -> MappingNode:
-    """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning."""
+    """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning.
+
+    A *wrapper* is a prefix such as `uv run`, which the translation has turned into a setup command. For example,
+    `workdir: /a`, `setup: make` and `run: cd b && uv run train.py` give the workdir /a/b, and a setup that runs `cd
+    /a`, `make`, `cd /a/b` and then the wrapper.
+    """
     new_workdir = translation.settings.pop("workdir", None)
     wrapper = translation.settings.pop("setup", None)
     setup_node = root.get("setup")
@@ -169,6 +188,7 @@ def apply_translation(root: MappingNode, translation: Translation, span: Span) -
     """Add a translation's settings. Raises Wrong if the job file contradicts one; `--set` overrides them."""
     for path, setting in translation.settings.items():
         keys = path.split(".", 1 if path.startswith("env.") else -1)
+        # A setting's `origin` names the option that it comes from. Without one, it is a default and cannot conflict.
         existing = _find(root, keys)
         node = _to_node(setting.value, span)
         if existing is None:
@@ -180,6 +200,7 @@ def apply_translation(root: MappingNode, translation: Translation, span: Span) -
 
 
 def _parse(node: Node, keys: list[str]) -> object:
+    """Return the node's value as the field at `keys` would read it, so that `60s` and `1m` compare as equal."""
     kind: Kind = JOB
     for key in keys:
         kind = kind.by_name[key].kind if isinstance(kind, Block) else ScalarKind("text", str, {})

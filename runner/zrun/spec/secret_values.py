@@ -1,4 +1,7 @@
-"""Takes the values of a job's declared secrets out of its spec, before anything stores, compares or shows that."""
+"""Takes the values of a job's declared secrets out of its spec, before anything stores, compares or shows that.
+
+Each value is replaced by a *reference* such as `(secret:HF_TOKEN)`, which the process that needs it resolves again.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -21,6 +24,7 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
     if not (secrets := select_secrets(spec, variables)):
         return spec
 
+    # The option TYPED holds the command as the user typed it. It is dropped if it contains a secret.
     form = spec.torchrun
     if form is not None and Redactor(secrets.values()).finds(form.options.get(TYPED, "")):
         form = replace(form, options={name: value for name, value in form.options.items() if name != TYPED})

@@ -1,4 +1,15 @@
-"""Rewrites a job's tree with canonical field names and without shorthands, before overrides and parsing."""
+"""Rewrites a job's tree with canonical field names and without shorthands, before overrides and parsing.
+
+Each form on the left becomes the one on the right:
+
+    Nproc-Per-Node: 8       nproc_per_node: 8
+    checkpoint.every: 10m   checkpoint: {every: 10m}
+    watchdog: off           watchdog: {enabled: off}
+    secrets: A, B           secrets: [A, B]
+    env: [A=1]              env: {A: "1"}
+
+The field's type, or `Kind`, decides: a `Block` has fixed keys, a `MapOf` has the user's keys, and a `ListOf` is a list.
+"""
 
 from dataclasses import replace
 from typing import Final

@@ -1,4 +1,7 @@
-"""Parses `data.on_bad_loss`: off, skip, stop, or a block with a loss spike threshold."""
+"""Parses `data.on_bad_loss`: off, skip, stop, or a block with a loss spike threshold.
+
+With `{do: skip, factor: 10}`, a loss also counts as bad if it is over ten times the median of the recent losses.
+"""
 
 from typing import Any, Final
 

@@ -1,4 +1,9 @@
-"""Parses a block of job file fields into a struct, rejecting unknown and duplicate ones."""
+"""Parses a block of job file fields into a struct, rejecting unknown and duplicate ones.
+
+A *block* is a YAML mapping with fixed keys, such as `restart:`. Like every field type (`Kind`), it can `read` a YAML
+node, `show` a value as YAML data, and give its JSON `schema`. After a mistake, `read` adds to `problems` and returns
+BAD. A field whose `show` returns OMIT is not written.
+"""
 
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -29,7 +34,10 @@ class Field:
     required: bool = False
 
     def spread(self, value: Any) -> dict[str, Any]:
-        """Map a parsed value to struct attributes."""
+        """Map a parsed value to struct attributes.
+
+        For example, `nodes: 2:4` is parsed as (2, 4), and becomes `nodes_min=2` and `nodes_max=4`.
+        """
         return dict(zip(self.targets, value, strict=True)) if len(self.targets) > 1 else {self.targets[0]: value}
 
     def gather(self, struct: Any) -> Any:

@@ -1,6 +1,9 @@
 """Parses the `run` field: a script or module and its arguments, as passed to torchrun.
 
 Launchers that zrun can translate (spec/launchers) have been removed by now. Others get a suggestion.
+
+Besides `RunLine`, the file has the types of two similar kinds of field: `Arguments`, as in `restart.args`, and
+`Commands`, for `setup`. Each type can `read` a YAML node, `show` a value as YAML data, and give its JSON `schema`.
 """
 
 import re

@@ -83,7 +83,10 @@ def unknown_field(name: Scalar, block: str, own: tuple[str, ...], problems: Prob
 
 
 def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> str:
-    """Return a suggestion for an unknown name, or an empty string."""
+    """Return a suggestion for an unknown name, or an empty string.
+
+    `own` are the valid names in the same block, and `paths` the dotted names of all fields of a job.
+    """
     if len(text) > 64:
         return ""
     if text == "<<":

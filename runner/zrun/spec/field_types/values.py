@@ -152,7 +152,11 @@ def _step_regex(text: str) -> str:
 
 
 def _checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None, bool, bool]:
-    """Return the steps, seconds and epochs, whether the job says auto, and whether it names an interval."""
+    """Return the steps, seconds and epochs, whether the job says auto, and whether it names an interval.
+
+    `500 steps` gives (500, None, None, False, True). With `auto`, the ranks choose the interval, and the 600 seconds
+    serve only for estimates.
+    """
     if find_word(text, ("auto",)):
         return None, 600.0, None, True, False
     return *units.checkpoint_interval(text), False, True
@@ -214,6 +218,8 @@ def _phase(text: str) -> None:
         raise Wrong(f"{text} is a built-in phase", f"watchdog.{text}")
 
 
+# The types. ScalarKind takes what an error says is expected, the parser, the JSON schema and optionally the writer.
+# MapOf takes the type of the values, the check and the schema of the keys, and what is expected.
 _STRING: Final = {"type": "string"}
 _ANY_TEXT: Final = ScalarKind("text", str, {"type": ["string", "number", "boolean"]}, verbatim=True)
 _LINE: Final = {"type": "string", "minLength": 1}

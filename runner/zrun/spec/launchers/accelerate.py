@@ -2,6 +2,18 @@
 
 Its options and configuration files become environment variables that differ between versions, so the job's own
 Accelerate computes them.
+
+accelerate_probe.py asks it, without starting anything. The `answer` has these keys:
+
+    options       every option's value, with the configuration file and the defaults applied
+    given         the names of the options on the command line
+    used          the names of the options that Accelerate has read to build the environment
+    environment   the variables that the ranks would get
+    distributed   whether Accelerate has chosen its multi-GPU or DeepSpeed launcher
+    configured    whether there is a configuration file
+
+`translation.set(field, value, origin)` records a field of the job. With an empty origin, the value is only a default,
+which the job file may override.
 """
 
 import json

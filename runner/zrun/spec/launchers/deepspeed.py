@@ -1,4 +1,8 @@
-"""Translates the options of the `deepspeed` launcher."""
+"""Translates the options of the `deepspeed` launcher.
+
+zrun starts the ranks itself, so `deepspeed --num_gpus 4 train.py` becomes a job with `nproc_per_node: 4`.
+`translation.set(field, value, origin)` records such a field. `Wrong` reports a user's mistake, with a hint.
+"""
 
 import re
 from pathlib import Path
@@ -61,6 +65,7 @@ def _translate_resources(translation: Translation, options: dict[str, str]) -> N
     for host, slots in _read_filter(options.get("exclude", ""), hosts).items():
         if slots and not hosts[host]:
             raise Wrong("deepspeed's --exclude needs a hostfile to know the other GPUs", "use --include localhost:0,1")
+        # A host that is excluded without a list of slots loses all of them.
         hosts[host] = [slot for slot in hosts[host] if slots and slot not in slots]
         if not hosts[host]:
             del hosts[host]

@@ -15,6 +15,8 @@ _X_OPTIONS: Final = {"faulthandler": "PYTHONFAULTHANDLER", "utf8": "PYTHONUTF8",
 def translate(translation: Translation) -> None:
     """Remove the interpreter and its options from the command. Raises Wrong."""
     python, *words = translation.run
+    # Use the Python that the user's shell would run, unless a wrapper such as `uv run` has become a setup command and
+    # will choose one. A plain `python` that remains stands for the job's default interpreter.
     if translation.follows_path and "setup" not in translation.settings and "/" not in python:
         on_path = shutil.which(python, path=translation.environment.get("PATH"))
         if on_path and Path(on_path).parent != Path(sys.executable).parent:
@@ -48,6 +50,7 @@ def translate(translation: Translation) -> None:
         else:
             raise Wrong(f"python's option {quoted(word)} is not supported", "remove it, or run it from a shell script")
 
+    # The value is the number of repetitions, so -OO becomes PYTHONOPTIMIZE=2.
     for letter in flags.replace("u", ""):
         translation.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
     translation.execute = False

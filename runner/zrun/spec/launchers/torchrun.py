@@ -1,4 +1,9 @@
-"""What each option of torchrun means to zrun, on the command line and in `run`. Does not import torch."""
+"""What each option of torchrun means to zrun, on the command line and in `run`. Does not import torch.
+
+zrun starts the ranks itself, so most options become a field of the job (_FIELDS) or a notice (_IGNORED).
+`translation.set(field, value, origin)` records a field; without an origin, the value is only a default. `Wrong` reports
+a user's mistake, with a hint.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -33,7 +33,7 @@ _MAX_LAYERS: Final = 200
 
 
 def translate(translation: Translation) -> None:
-    """Translate `result.run` in place. Raises Wrong for an option that would otherwise be lost."""
+    """Translate `translation.run` in place. Raises Wrong for an option that would otherwise be lost."""
     try:
         for _ in range(_MAX_LAYERS):
             if not _remove_launcher(translation):
@@ -69,6 +69,7 @@ def _remove_launcher(translation: Translation) -> bool:
         return True
 
     folder, _, name = first.rpartition("/")
+    # A command that runs once per node keeps its launcher, which zrun takes over when the command reaches it.
     if translation.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
         translation.names_launcher = True
         return False
@@ -103,7 +104,17 @@ def _remove_launcher(translation: Translation) -> bool:
 
 
 def _resolve_program(translation: Translation) -> None:
-    """Decide between running a Python script inside the rank, which gives full monitoring, and `launcher: exec`."""
+    """Decide between running a Python script inside the rank, which gives full monitoring, and `launcher: exec`.
+
+    The first case that matches the command's first word applies:
+
+        an existing .py file                    runs inside the rank, unless `translation.execute` is set
+        a file with a Python shebang            runs inside the rank; the shebang may choose the job's `python`
+        an installed program, except a shell    is left undecided, unless `translation.execute` is set
+        a shell, a shell script or a binary     gets `launcher: exec`, and runs once per node if it calls a launcher
+
+    `translation.execute` says that the word is meant as a program, as after `--no-python`.
+    """
     first = translation.run[0]
     if first.endswith(".py") and not translation.execute and _is_file(translation.workdir / first):
         return
@@ -147,7 +158,12 @@ def _run_once_per_node(translation: Translation, origin: str) -> None:
 
 
 def _find_installed(name: str, translation: Translation) -> Path | None:
-    """Look beside the job's interpreter first, because PATH may only have a wrapper such as pyenv's."""
+    """Return the path of the installed program `name`, or None.
+
+    Normally, the program beside the job's interpreter wins. The one on PATH wins if the command must act as in the
+    user's shell, or if the job names no interpreter's path and zrun is *installed apart*, by pipx or `uv tool`. A
+    wrapper in a `shims` folder, such as pyenv's, is always the last choice.
+    """
     is_named = "/" in translation.python
     interpreter = translation.python if is_named else default_python()
     folders = [str(Path(interpreter).parent), translation.environment.get("PATH") or env.get("PATH")]

@@ -1,6 +1,8 @@
 """Translates what only chooses where a command runs: a leading `cd DIR &&`, and `uv run`, `conda run` and the like.
 
 Such a tool runs once per node, as the last setup command, and the ranks get the environment that it prepares.
+
+For example, `cd exp && uv run train.py` becomes `workdir: exp`, `setup: zrun_enter uv run` and `run: train.py`.
 """
 
 import shlex

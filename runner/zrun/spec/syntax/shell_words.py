@@ -2,6 +2,10 @@
 
 No shell runs, so syntax that needs one (operators, command substitution, a second command) is rejected. The exception
 is the `&&` of a leading `cd DIR &&`.
+
+`split` cuts the text into lines of words (`_lines`), checks each word (`_reject_shell_syntax`), and then expands its
+variables and removes its quotes (`_expand`). A command from a job file first goes through `unfold`, because YAML may
+have joined its lines.
 """
 
 import re
@@ -13,6 +17,7 @@ from zrun.spec.syntax.problem import Wrong, quoted
 from zrun.spec.syntax.variables import REFERENCE, Variables, check_length
 
 _QUOTING: Final = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
+"""Text in single quotes, text in double quotes, or one escaped character."""
 _QUOTED: Final = re.compile(_QUOTING, re.DOTALL)
 _TOKEN: Final = re.compile(
     r"(?P<space>[ \t\r]+|\\[ \t\r]*(?:\n|\Z))|(?P<newline>\n)|(?P<comment>#[^\n]*)"
@@ -20,6 +25,7 @@ _TOKEN: Final = re.compile(
     re.DOTALL,
 )
 _EXPANSION: Final = re.compile(r"\$(?:[A-Za-z_]\w*|\{[^}]*\}?|\()|`|^~(?:/.*)?$")
+"""What a shell would expand: a variable, a command substitution or a leading tilde."""
 _OPERATOR: Final = re.compile(r"^\d*[<>]|^[|&;]|[|&;]$|&&|\|\||\|tee$|>&\d|>[\w./-]*\.(?:log|txt|out|err)$")
 """Inside a word these characters are usually data, as in `--filter=len>5` or `--layers=q|k`, and are kept."""
 _SPECIAL_TOKEN: Final = re.compile(r"<[^<>]+>")
@@ -28,6 +34,7 @@ _TYPOGRAPHIC: Final = re.compile(r"\xa0|^[\u2013\u2014](?=-?[a-z])|(?:^|(?<==))[
 """What word processors make of spaces, dashes and quotes. A lenient script would silently ignore such an option."""
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 _PIECE: Final = re.compile(rf"{REFERENCE.pattern}|{_QUOTING}|[^$'\"\\]+|.", re.DOTALL | re.ASCII)
+"""One part of a word: a variable (the group `plain` or `braced` has its name), quoted text, or other text."""
 _IN_DOUBLE_QUOTES: Final = re.compile(rf'{REFERENCE.pattern}|\\[\n"\\$`]', re.ASCII)
 _PROGRAM: Final = re.compile(r"[A-Za-z_][\w-]*|.*\.(?:py|sh)|.*python[\d.]*|.*/s?bin/.*")
 
@@ -50,6 +57,7 @@ def split(text: str, variables: Variables | None = None) -> list[str]:
                 words.append(word)
                 continue
 
+            # Hide from the check what `_expand` is able to expand.
             _reject_shell_syntax(REFERENCE.sub("_", word).removeprefix("~") if variables else word)
             # As in a shell, NAME=VALUE is an assignment only before the command's first other word.
             assigns = all(_ASSIGNMENT.match(other) for other in chain([word], words))
@@ -66,7 +74,10 @@ def _follows_cd(words: list[str]) -> bool:
 
 
 def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
-    """Expand and unquote a word. The value of an unquoted variable is split at blanks, except in an assignment."""
+    """Expand and unquote a word. The value of an unquoted variable is split at blanks, except in an assignment.
+
+    If X is `a b`, then `-$X` gives the two arguments `-a` and `b`, while `"-$X"` gives one.
+    """
 
     def inside_quotes(match: re.Match[str]) -> str:
         return variables.require(match) if match[0][0] == "$" else match[0][1].strip("\n")
@@ -118,6 +129,7 @@ def unfold(value: str, source: str) -> str:
         if value[end : end + 1] == " " and ("#" in line or line.endswith("\\")):
             tokens = list(_TOKEN.finditer(value[:end] + "\n"))
             kinds = [token.lastgroup for token in tokens]
+            # The trial break matters if it is outside quotes, and a backslash has swallowed it or it ends a comment.
             if "unclosed" not in kinds and (kinds[-1] != "newline" or kinds[-2] == "comment"):
                 value = f"{value[:end]}\n{value[end:]}"
     return value
@@ -170,7 +182,10 @@ def _advise_on_operator(word: str) -> str:
 
 
 def _expandable_part(piece: re.Match[str]) -> str:
-    """A shell expands variables inside double quotes, and nothing in other quoting."""
+    """Return the part of a quoted piece in which a shell would expand variables: only the inside of double quotes.
+
+    The dots around the result keep it from forming a variable's name with its neighbours.
+    """
     inside = re.sub(r"\\.", "_", piece[0][1:-1], flags=re.DOTALL) if piece[0].startswith('"') else ""
     return f".{inside}."
 
