@@ -3,7 +3,7 @@
 A *drill* runs the user's job several times, and each run must find the same files. file_calls.py suspends each system
 call that would change a file, and calls `Originals.before`. That method protects two things:
 
-    the name      `_note` records whether the path existed, and keeps its file if the call would take the name away
+    the name      `_protect_name` records whether the path existed, and keeps a file that would lose its name
     the content   `_protect_content` keeps the bytes before the first write
 
 The *journal* (journal.py) is the list of these records. It *covers* a path if that path, or a folder around it, will
@@ -89,7 +89,7 @@ class Originals:
         try:
             if not self.journal.covers(path):
                 with self._lock:
-                    self._note(change, path)
+                    self._protect_name(change, path)
             if change in _WRITES and self._find_unprotected(path):
                 with self._lock:
                     self._protect_content(change, path)
@@ -108,7 +108,7 @@ class Originals:
 
     # Names
 
-    def _note(self, change: Change, path: Path) -> None:
+    def _protect_name(self, change: Change, path: Path) -> None:
         """Record what the name `path` was before the run, and keep its file if the change would take that name."""
         if self.journal.covers(path):
             # Another thread has recorded it while this one waited for the lock.

@@ -34,7 +34,7 @@ from zrun.drill.journal import JOURNAL, Journal
 from zrun.drill.originals import Originals
 from zrun.drill.undo import put_back
 
-_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _LEFTOVERS_S: Final = 5.0
 """How long the processes of a run may outlive its launch."""
 _TRIAL: Final = ("/bin/sh", "-c", ": > /dev/null")
@@ -66,7 +66,7 @@ def in_keeper(work: Callable[[], int]) -> int:
     command_ended, command_lives = os.pipe()
     if not (pid := os.fork()):
         os.close(command_lives)
-        _keep(work, command_ended)
+        _run_as_keeper(work, command_ended)
     os.close(command_ended)
 
     try:
@@ -81,7 +81,7 @@ def in_keeper(work: Callable[[], int]) -> int:
     return code
 
 
-def _keep(work: Callable[[], int], command_ended: int) -> NoReturn:
+def _run_as_keeper(work: Callable[[], int], command_ended: int) -> NoReturn:
     """Run `work` as the keeper, in the forked child, and exit with its code."""
     code: int = Exit.OWN_FAILURE
     try:
@@ -119,7 +119,9 @@ def _interrupt(*_: object) -> NoReturn:
 @contextmanager
 def _handling(handler: Callable[..., object]) -> Iterator[None]:
     """Handle the signals that end a drill. Respects nohup."""
-    handled = [number for number in _ENDING if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN]
+    handled = [
+        number for number in _ENDING_SIGNALS if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
+    ]
     previous_handlers = {number: signal.signal(number, handler) for number in handled}
     try:
         yield

@@ -36,9 +36,9 @@ CONTROL: Final = "undisturbed-again"
 _POLL_S: Final = 0.02
 _STOPS_WITHIN_S: Final = 60.0
 _SECOND_SIGNAL_S: Final = 1.0
-_LABEL: Final = 63
+_LONGEST_NAME: Final = 63
 """The greatest length of a job's name, which must leave room for the suffix below."""
-_MARK: Final = "-drill"
+_NAME_SUFFIX: Final = "-drill"
 _CHECKPOINTS: Final = "checkpoints"
 
 _ZRUN: Final = tuple(own_command("zrun.cli.main"))
@@ -162,7 +162,7 @@ class Run:
             self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(traces))
 
         self._command = _command(request, self._runs, overrides)
-        self._outside = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
+        self._injector = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
         self._traces = TraceReader(self._drill.traces)
         self._ended_early = False
 
@@ -179,7 +179,7 @@ class Run:
                 code, in_time = self._launch(start, deadline)
                 launches += 1
                 # Relaunch with the same command after an injected preemption.
-                if code != Exit.PREEMPTED or launches > self._outside.preempted or not in_time:
+                if code != Exit.PREEMPTED or launches > self._injector.preempted or not in_time:
                     break
             seconds = time.monotonic() - began
         finally:
@@ -227,12 +227,12 @@ class Run:
                     start_new_session=True,  # we forward Ctrl-C ourselves
                 )
             )
-        self._outside.launch = process
+        self._injector.launch = process
 
         try:
             while process.poll() is None:
                 traced = self._traces.read()
-                self._outside.look(traced)
+                self._injector.look(traced)
                 self._on_progress(self._name, traced.done_by_all(traced.attempt))
                 if self._end_early():
                     return _stop(process, after_s=_STOPS_WITHIN_S), True
@@ -248,7 +248,7 @@ class Run:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
         finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
-        if not finished_traces or not self._outside.is_over(finished_traces[0]):
+        if not finished_traces or not self._injector.is_over(finished_traces[0]):
             return False
         self._ended_early = True
         self._stop_job(finished_traces[0].job)
@@ -274,7 +274,7 @@ class Run:
 
 
 def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> list[str]:
-    name = request.spec.name[: _LABEL - len(_MARK)] + _MARK
+    name = request.spec.name[: _LONGEST_NAME - len(_NAME_SUFFIX)] + _NAME_SUFFIX
     form = ["--name", name] if request.file is None else ["launch", str(request.file)]
     words = [*_ZRUN, *form, "--run-dir", str(runs), *request.options]
     # These come last, so that no user override can select the job's real name or checkpoints.

@@ -82,7 +82,7 @@ def render(request: RenderRequest) -> RenderResult:
 
     launch = f"{shlex.quote(request.zrun)} launch --on slurm"
     script_arguments = ["--", *request.without_secrets(request.arguments)] if request.arguments else []
-    redirections, documents = _carry(request)
+    redirections, documents = _here_documents(request)
     # `request.again` has the options that are passed on to `zrun launch`, such as --set.
     words = [
         shlex.join(request.without_secrets(request.again)),
@@ -98,7 +98,7 @@ def render(request: RenderRequest) -> RenderResult:
     return RenderResult(head + "\n".join(lines) + "\n" + body, (*hints, *_hints(request.spec, flags)))
 
 
-def _carry(request: RenderRequest) -> tuple[list[str], str]:
+def _here_documents(request: RenderRequest) -> tuple[list[str], str]:
     """Return the shell's words that give `zrun launch` its files as here-documents, and those documents.
 
     With a job file and variables, the script then reads:
@@ -194,7 +194,7 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
     ]
     if "-" not in nodes:  # with this option, Slurm allocates only the minimum of a range
         directives.append(("--ntasks-per-node", "1", "an agent, which starts the ranks"))
-    directives += [(option, ",".join(names), "") for option, names in _chosen(spec).items() if names]
+    directives += [(option, ",".join(names), "") for option, names in _hosts_by_option(spec).items() if names]
 
     if takes_whole_nodes := _takes_whole_nodes(spec, flags):
         directives.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
@@ -346,7 +346,7 @@ def _options(words: Sequence[str]) -> dict[str, str | None]:
         raise UsageError(wrong.message, wrong.suggestion) from None
 
 
-def _chosen(spec: JobSpec) -> dict[str, list[str]]:
+def _hosts_by_option(spec: JobSpec) -> dict[str, list[str]]:
     """Return the hosts that `placement` includes and excludes, by sbatch's option for each."""
     return {"--nodelist": spec.placement.hosts, "--exclude": spec.placement.exclude}
 
@@ -356,7 +356,7 @@ def _check_nodes(spec: JobSpec, flags: dict[str, str | None]) -> None:
     if spec.placement.labels:
         hint = "replace it with `slurm: {options: --constraint=FEATURE}`"
         raise UsageError("placement.labels is not supported on Slurm; use node features", hint)
-    for name, hosts in _chosen(spec).items():
+    for name, hosts in _hosts_by_option(spec).items():
         if hosts and name in flags:
             raise UsageError(f"{name} is set twice: the job file has {', '.join(hosts)}", "leave one of them out")
 

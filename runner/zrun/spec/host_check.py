@@ -64,13 +64,13 @@ def find(root: MappingNode, *keys: str) -> Span:
 def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], problems: Problems) -> None:
     """Add a problem for each missing prerequisite. Raises SpecError for an unsupported Python or torch."""
     workdir = Path(spec.workdir)
-    if reason := _absent(workdir.is_dir, "no folder"):
+    if reason := _why_missing(workdir.is_dir, "no folder"):
         problems.add(find(root, "workdir"), f"workdir: {reason} {spec.workdir}")
         return
 
     installed = "/" not in spec.run[0] and shutil.which(spec.run[0], path={**caller, **spec.env}.get("PATH"))
     needs_file = spec.run[0] != "-m" and not (installed and spec.launcher == "exec")
-    if needs_file and (reason := _absent((workdir / spec.run[0]).is_file, "no file")):
+    if needs_file and (reason := _why_missing((workdir / spec.run[0]).is_file, "no file")):
         hint = f"to run {installed} once per rank, set launcher: exec" if installed else _script_hint(spec)
         problems.add(find(root, "run"), f"run: {reason} {workdir / spec.run[0]}", suggestion=hint)
     _check_python(spec, find(root, "python"), caller, problems)
@@ -127,7 +127,7 @@ def _find_unexpanded(place: str) -> str:
     return ""
 
 
-def _absent(exists: Callable[[], bool], otherwise: str) -> str:
+def _why_missing(exists: Callable[[], bool], otherwise: str) -> str:
     """Return why a path is missing or inaccessible, or an empty string if it exists."""
     try:
         return "" if exists() else otherwise
@@ -146,7 +146,7 @@ def _script_hint(spec: JobSpec) -> str:
 def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems: Problems) -> None:
     python = spec.python or sys.executable
     if "/" in python:
-        if reason := _absent(Path(python).is_file, "no file"):
+        if reason := _why_missing(Path(python).is_file, "no file"):
             problems.add(span, f"python: {reason} {python}", suggestion="create the environment first")
             return
     elif shutil.which(python, path=caller.get("PATH")) is None:

@@ -77,7 +77,7 @@ def _fraction(text: str) -> float:
     raise Wrong(f"{quoted(text)} is not a fraction between 0 and 1", "40% or 0.4")
 
 
-def _part(text: str) -> float:
+def _positive_fraction(text: str) -> float:
     return _positive(text, _fraction(text))
 
 
@@ -96,20 +96,20 @@ def _positive(text: str, value: float) -> float:
     return value
 
 
-def _plain(value: float) -> str:
+def _show_decimal(value: float) -> str:
     return f"{value:.12f}".rstrip("0").rstrip(".")
 
 
 COUNT: Final = unset(ScalarKind("a count such as 27B or 350M", count, {"type": ["string", "integer"]}, _show_count))
 RATE: Final = unset(ScalarKind("a rate such as 450GB/s, or in bits 400Gb/s", rate, {"type": "string"}, _show_rate))
 FLOPS: Final = unset(ScalarKind("operations per second, such as 989T", _flops, {"type": "string"}, _show_flops))
-SHARE: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _fraction, _TEXT_FORM, _plain))
-MFU: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _part, _TEXT_FORM, _plain))
+SHARE: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _fraction, _TEXT_FORM, _show_decimal))
+MFU: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _positive_fraction, _TEXT_FORM, _show_decimal))
 FAILURES: Final = unset(
-    ScalarKind(f"failures per 1000 node-days, or {' | '.join(PUBLISHED)}", _failures, _TEXT_FORM, _plain)
+    ScalarKind(f"failures per 1000 node-days, or {' | '.join(PUBLISHED)}", _failures, _TEXT_FORM, _show_decimal)
 )
 _BYTES: Final = unset(SIZE)
-_SPAN: Final = unset(duration(above_zero=False))
+_DURATION: Final = unset(duration(above_zero=False))
 _WORDS: Final = unset(TEXT)
 _FLAG: Final = unset(BOOLEAN)
 
@@ -223,8 +223,8 @@ PLAN: Final = Block(
         ),
         Field("intra", RATE, "intra-node bandwidth of one rank, such as 450GB/s"),
         Field("inter", RATE, "inter-node bandwidth of one node over all its network adapters, such as 400Gb/s"),
-        Field("latency_intra", _SPAN, "latency of one hop within a node"),
-        Field("latency_inter", _SPAN, "latency of one hop between nodes"),
+        Field("latency_intra", _DURATION, "latency of one hop within a node"),
+        Field("latency_inter", _DURATION, "latency of one hop between nodes"),
         Field("flops", FLOPS, "peak FLOP/s of one rank in the recipe's dtype, such as 989T"),
         Field("mfu", MFU, "model FLOPs utilization, the fraction of peak FLOP/s achieved (default: 40%)"),
         Field("storage", RATE, "read and write bandwidth of the checkpoint storage, for all ranks together"),
@@ -235,9 +235,13 @@ PLAN: Final = Block(
             "job-interrupting failures per 1000 node-days, or a published rate: rsc-1, rsc-2 or llama-3 (default: "
             "rsc-1)",
         ),
-        Field("detection", _SPAN, "time from a fault to its detection (default: measured in earlier runs, or 60s)"),
-        Field("restart", _SPAN, "time from detection to the first new step (default: measured in earlier runs, or 5m)"),
-        Field("stall", _SPAN, "time for which a checkpoint blocks training (default: derived from staging or storage)"),
+        Field("detection", _DURATION, "time from a fault to its detection (default: measured in earlier runs, or 60s)"),
+        Field(
+            "restart", _DURATION, "time from detection to the first new step (default: measured in earlier runs, or 5m)"
+        ),
+        Field(
+            "stall", _DURATION, "time for which a checkpoint blocks training (default: derived from staging or storage)"
+        ),
     ),
 )
 

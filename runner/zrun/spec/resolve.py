@@ -52,7 +52,7 @@ def expand_variables(
             if (
                 isinstance(value, Scalar)
                 and _text(expanded) != value.text
-                and _uses_shell(value.text, (job_variables.keys() - {key.text}) | given.keys())
+                and _refers_to_caller(value.text, (job_variables.keys() - {key.text}) | given.keys())
             ):
                 if value.quoted:
                     notify(f"env.{key.text} is quoted, so it is passed as written; remove the quotes to expand it")
@@ -73,7 +73,7 @@ def list_secrets(root: MappingNode) -> list[str]:
     return [_text(node) for node in (*_list(root.get("secrets")), *webhooks)]
 
 
-def _uses_shell(text: str, job_names: set[str]) -> bool:
+def _refers_to_caller(text: str, job_names: set[str]) -> bool:
     """Return whether `text` refers to the caller's environment. Existing job files rely on quotes to prevent that."""
     names = (reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
     return text.startswith("~") or any(name not in job_names for name in names)
@@ -135,7 +135,7 @@ def translate_run(
         for notice in translation.notices:
             notify(notice)
 
-        root = _merge_place(root, translation, workdir, run.span)
+        root = _merge_workdir_and_setup(root, translation, workdir, run.span)
         new_root = _replace_value(root, run, _to_node(translation.run, run.span), "run")
         return apply_translation(new_root, translation, run.span)
     except Wrong as wrong:
@@ -148,7 +148,7 @@ def _is_true(root: MappingNode, name: str) -> bool:
     return node is not None and _parse(node, [name]) is True
 
 
-def _merge_place(root: MappingNode, translation: Translation, workdir: Path, span: Span) -> MappingNode:
+def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdir: Path, span: Span) -> MappingNode:
     """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning.
 
     A *wrapper* is a prefix such as `uv run`, which the translation has turned into a setup command. For example,
