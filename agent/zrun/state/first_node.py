@@ -42,12 +42,14 @@ def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     """Return the first node's ranks if only they can reach `directory`, and route the others to it. Collective."""
     node = this_node(consensus.world_size)
     unshared_dir = env.get(env.UNSHARED_RUN_DIR)
+    # The ranks vote on whether the directory lies in a run directory that the nodes do not share.
     if node.nodes == 1 or not any(consensus.numbers(bool(unshared_dir) and str(directory).startswith(unshared_dir))):
         return None
-    first_directory, ranks = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
+    first_directory, rank_count = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
     if node.number:
+        # From now on, `get_storage` returns this object for the paths in that directory.
         mounts[Path(first_directory)] = FirstNodeDisk(Path(first_directory), _SENT_BYTES // consensus.world_size)
-    return range(ranks)
+    return range(rank_count)
 
 
 def collect(back: Consensus, folder: StoragePath) -> Callable[[], None]:
@@ -103,7 +105,7 @@ class _RemoteFolder(SnapshotFiles):
         return super().open(f"{self.folder}/{name}@0")
 
     def close_files(self) -> None:
-        """Close all files at once, because they share one connection."""
+        """Do nothing. The files share one connection, so they are closed together with the folder."""
 
 
 class _Buffer(bytearray):
@@ -111,4 +113,4 @@ class _Buffer(bytearray):
         self.extend(view)
 
     def finish(self) -> None:
-        """Rank 0 makes it durable."""
+        """Do nothing. Rank 0 syncs the file when it writes it."""

@@ -31,7 +31,7 @@ class Baseline(Enum):
     CREATED = auto()
     """The values at the creation of the SamplerState."""
     COPIED = auto()
-    """The same values, of which it keeps a copy."""
+    """Like CREATED, but the values are also copied, so that later changes can be undone."""
     FIRST_SEEN = auto()
     """The values when this process first followed the sampler, which may get a new DataLoader in each epoch."""
 
@@ -87,6 +87,7 @@ class SamplerState:
         self._excluded = (dataset, sampler, *outer)
 
         attributes = self._attributes()
+        # A signature is None if the attribute is not plain data. Such an attribute is neither copied nor saved.
         self._initial = {name: signature_of(value) for name, value in attributes.items()}
         if baseline is Baseline.FIRST_SEEN:
             with suppress(TypeError):  # it has no hash, or no weak references
@@ -130,7 +131,8 @@ class SamplerState:
             if signature_of(value) not in (None, self._initial.get(name))
         }
         if undoing:
-            # `self` stands for a missing default, because it is no plain data.
+            # An attribute returns to its copy, or else to the class's default, such as `epoch = 0`.
+            # `self` stands for a missing default: it is not plain data, so the filter drops it.
             defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
             before = {name: value for name, value in defaults.items() if is_plain_data(value)} | self._copies
             changed = {name: before[name] for name in changed if name in before}
@@ -147,9 +149,9 @@ class SamplerState:
 
 
 def _leads_to_sampler(name: str, value: Any) -> bool:
-    """Lightning distributes a script's sampler by wrapping it in a dataset."""
-    wraps_one = isinstance(value, Dataset) and "_sampler" in attributes_of(value)
-    return wraps_one or name.endswith("sampler")
+    """Whether an attribute may be or hold a sampler. Lightning wraps a script's sampler in a dataset."""
+    wraps_sampler = isinstance(value, Dataset) and "_sampler" in attributes_of(value)
+    return wraps_sampler or name.endswith("sampler")
 
 
 def updated(current: Any, saved: Any) -> Any:
@@ -186,6 +188,7 @@ class _Exact(Walker):
     def sample(self, container: Any, _budget: int) -> list[tuple[Any, Any]]:
         if isinstance(container, dict):
             for key in container:
+                # Called only to clear `is_plain` if the key is not plain data.
                 self.fingerprint(key)
         return items_of(container) if self.is_plain else []
 

@@ -87,6 +87,7 @@ class MaterializedOrder:
 
         initial = deepcopy(sampler.state_dict()) if has_state_dict(sampler) else None
         self._cached = (0, self._draw(0))
+        """The epoch that was drawn last, and its order."""
         if initial is not None:
             sampler.load_state_dict(initial)
         self.size = len(self._cached[1])
@@ -120,6 +121,7 @@ class MaterializedOrder:
     def _draw(self, epoch: int) -> "array[int]":
         if callable(set_epoch := getattr(self._sampler, "set_epoch", None)):
             set_epoch(epoch)
+        # No sample has the number -1, so the shuffle gets a seed of its own.
         seed = sample_seed(self._seed, epoch, -1)
         generator = getattr(self._sampler, "generator", None)
         if isinstance(generator, torch.Generator):

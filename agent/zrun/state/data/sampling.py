@@ -50,17 +50,19 @@ class SeededDataset:
 
     def _collated(self, micro_batches: list[list[Key]]) -> list[Any]:
         if not self._needs_seeding:
-            before = _reset_generators()
-            quiet = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
+            undisturbed_draws = _reset_generators()
+            unseeded_batches = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
             if self._seeders is None:
                 self._seeders = find_seeders(self._dataset, self._collate)
-            if not self._seeders and _draw() == before:
-                return quiet
+            if not self._seeders and _draw() == undisturbed_draws:
+                return unseeded_batches
             self._needs_seeding = True
         # A random collate_fn (masking, mixing) continues from the state after the last sample.
         return [self._collate(self._read(keys)) for keys in micro_batches]
 
     def _read(self, keys: list[Key], *, quiet: bool = False) -> list[Any]:
+        """Read the samples, and seed the generators before each unless `quiet` is set."""
+        # `runs` reads consecutive samples of a shard in one call. Both iterators are lazy, so seeding comes first.
         runs = self._dataset.runs if isinstance(self._dataset, ShardedDataset) else None
         indices = [index for _, index, _ in keys]
         samples: Iterator[Any] = map(self._dataset.__getitem__, indices) if runs is None else runs(indices)

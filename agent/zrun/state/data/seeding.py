@@ -52,6 +52,7 @@ class GlobalSeeds(NamedTuple):
     numpy: int
 
     def derive(self, first: int, second: int) -> "GlobalSeeds":
+        """Return new seeds that depend on these and on two numbers, such as an epoch and a purpose."""
         return GlobalSeeds(*(sample_seed(seed, first, second) for seed in self))
 
     def apply(self) -> None:
@@ -99,6 +100,7 @@ class SeededRequest(WrappedIndices):
 
 
 _worker_seeders: list[list[Seeder]] = []
+"""Empty until `init_worker` has run. Its one item then lists a seeding function for each generator that was found."""
 
 
 def init_worker(original: Callable[[int], None] | None, collate: Any, worker: int) -> None:

@@ -67,6 +67,7 @@ class DistributedStream(IterableDataset[StreamShare]):
         worker = get_worker_info()
         worker_id, workers = (worker.id, worker.num_workers) if worker is not None else (0, 1)
         for number, (batch_id, skipped, samples, ended) in enumerate(self._batches()):
+            # Every worker reads all batches, and the workers take turns at yielding them.
             if number % workers == worker_id:
                 yield self._share(batch_id, skipped, samples, ended)
 
@@ -80,11 +81,11 @@ class DistributedStream(IterableDataset[StreamShare]):
 
         while config.max_epochs is None or len(ended) < config.max_epochs:
             epoch = len(ended)
-            done = ordinal - sum(batches for batches, _ in ended)
-            start = done * config.global_batch
-            name = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
-            if name.is_in(config.quarantined):
-                skipped.append(name)
+            batches_in_epoch = ordinal - sum(batches for batches, _ in ended)
+            start = batches_in_epoch * config.global_batch
+            batch_id = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
+            if batch_id.is_in(config.quarantined):
+                skipped.append(batch_id)
                 ordinal += 1
                 stream = None  # reopen after the batch, so that its samples are not read
                 continue
@@ -92,22 +93,23 @@ class DistributedStream(IterableDataset[StreamShare]):
             stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, warm=not skipped)
             samples = stream.take(config.global_batch)
             if not samples or (config.drop_last and len(samples) < config.global_batch):
-                if not done:
+                if not batches_in_epoch:
                     _refuse_too_short(len(samples), epoch, config.global_batch)
                     return
-                ended = [*ended, [done, start + len(samples)]]
+                ended = [*ended, [batches_in_epoch, start + len(samples)]]
                 stream = None
                 continue
 
             ordinal += 1
             if stream.over():
-                ended = [*ended, [done + 1, start + len(samples)]]
+                ended = [*ended, [batches_in_epoch + 1, start + len(samples)]]
                 stream = None
-            yield name, skipped, samples, ended
+            yield batch_id, skipped, samples, ended
             skipped = []
 
     def _share(self, batch_id: BatchId, skipped: list[BatchId], samples: list[Any], ended: Ended) -> StreamShare:
         config = self._config
+        # This rank's part of the batch, as a range of samples and a loss weight for each micro-batch.
         share = cut(len(samples), *config.place, config.micro_batch)
         digest = 0
         with suppress(Exception):  # a sample that cannot be inspected is not compared

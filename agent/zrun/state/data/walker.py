@@ -136,8 +136,10 @@ class Walker:
         inside = []
         depth = entry.depth + 1
         if items is not None:
+            # Note a container of which only a sample is followed.
             if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
                 self.cut[entry.path] = entry.value
+            # The budget is at least halved at each level, so that it also limits deep nesting.
             share = entry.budget // max(len(items), 2)
             for position, (key, item) in enumerate(items):
                 if _can_examine(item) and type(item) not in SCALARS:
@@ -183,6 +185,7 @@ class Walker:
         """Return the keys and items to examine: all, or as many as the limits allow."""
         count = min(len(container), budget, self.max_items)
         if count and isinstance(container, (list, tuple)):
+            # Spread the sample over the whole sequence. The division rounds up.
             stride = -(-len(container) // count)
             return _read(lambda: [(index, container[index]) for index in range(0, len(container), stride)])
         return items_of(container, count)
@@ -207,6 +210,7 @@ class Walker:
         except Exception as error:
             if is_for_script(error):
                 raise
+            # A new object equals nothing, so the value counts as changed. A dead proxy does not.
             return object() if _can_examine(value) else id(value)
 
     def _of_container(self, container: Any, budget: int, nesting: int) -> Any:
@@ -280,6 +284,7 @@ def members_of(value: Any) -> dict[str, Any] | None:
         return {"__self__": value.__self__, "__func__": value.__func__}
     if isinstance(value, FunctionType):
         return _bound_to(value)
+    # The offset is 0 if instances have no `__dict__`.
     if type(value).__dictoffset__ or hasattr(type(value), "__slots__"):
         return attributes_of(value)
     return None

@@ -21,7 +21,7 @@ from zrun.watch.objects.global_states import numpy_random
 
 GLOBAL_NAMES: Final = frozenset({"python", "torch", "numpy"})
 MAX_GENERATORS: Final = 128
-"""Reading more with every batch would slow the loader down."""
+"""Reading more with every batch would slow the loader down. The callers of `find` and `find_held` check this limit."""
 _MERSENNE: Final = "MT19937"
 
 
@@ -29,16 +29,20 @@ class State(NamedTuple):
     """The state of one generator."""
 
     words: bytes
+    """The long part: torch's state, or the key of a Mersenne Twister. Empty for NumPy's other generators."""
     rest: Any
-    """Plain values."""
+    """The remainder of the state, as plain values."""
 
 
 States = dict[str, State]
-"""By the names that `find` gives."""
+"""The states by the names that `find` gives, such as "torch" or "dataset:PCG64:0"."""
 
 
 def find(holders: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the global generators, those that `holders` reach, and those in global variables of the user's modules."""
+    """Return the global generators, those that `holders` reach, and those in global variables of the user's modules.
+
+    `holders` names the objects to search, as in `{"dataset": dataset, "collate_fn": collate_fn}`.
+    """
     return find_global() | _named([*_held_by(holders), *_in_global_variables()])
 
 

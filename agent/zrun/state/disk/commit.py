@@ -27,6 +27,7 @@ from zrun.restart.drill.kill_points import reached
 from zrun.state.disk import object_commit
 from zrun.state.disk.write_errors import make_disk_full_error
 
+# Linux's constants for renameat2().
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 
@@ -64,6 +65,7 @@ def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Ca
         )
 
     free = free_bytes(directory)
+    # `free` is negative if it is unknown.
     if 0 <= free < needed:
         raise make_disk_full_error(directory, needed, free)
     unfinished.mkdir(exist_ok=True)
@@ -95,6 +97,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
         if not moves.try_rename(unfinished, final):
             return _move_into_place(unfinished, manifest, warn)
     elif _exchange(unfinished, final):
+        # After the swap, the temporary name holds the old checkpoint.
         discard(directory, unfinished, warn)
     else:
         replaced = pruning.make_control_dir(directory, "replaced") / final.name
@@ -109,7 +112,11 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
 
 
 def _move_into_place(unfinished: Path, manifest: Manifest, warn: Callable[[str], None]) -> StoragePath:
-    """Commit by the manifest after all. gcsfuse can be set to rename only folders with few files, like the probe."""
+    """Commit although the rename was refused: move the files one by one, and let the manifest mark them as complete.
+
+    gcsfuse can be set to rename only folders with few files. It then passes the test in `commits_by_manifest`, and
+    still refuses a real checkpoint.
+    """
     directory = unfinished.parent
     final = directory / object_commit.begin(directory, manifest.step, manifest.attempt, warn).name
     moves.move_files(unfinished, final)
@@ -121,8 +128,8 @@ def _exchange(first: Path, second: Path) -> bool:
     rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
     if rename is None:
         return False
-    swapped: int = rename(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE)
-    return swapped == 0
+    status: int = rename(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE)
+    return status == 0
 
 
 def recover_replaced(directory: StoragePath) -> None:
@@ -137,8 +144,8 @@ def recover_replaced(directory: StoragePath) -> None:
 def sweep(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
     """Delete the trash and the unfinished saves of earlier attempts. Return their names. Raises OSError."""
     swept: list[str] = []
-    for entry, _, writer in pruning.unfinished(directory):
-        if writer < attempt and discard(directory, entry, warn):
+    for entry, _, writer_attempt in pruning.unfinished(directory):
+        if writer_attempt < attempt and discard(directory, entry, warn):
             swept.append(entry.name)
     pruning.empty_trash(directory)
     if isinstance(directory, ObjectPath) and (aborted := object_commit.abort_uploads(directory, attempt)):
@@ -158,6 +165,7 @@ def prune(
     Step `resumed_from` is retained even if the claim file that protects it has been removed.
     """
     reached("prune")
+    # Each fate says whether one checkpoint, `found`, is kept, and why.
     fates = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
     for fate in fates:
         if fate.has_added_files:

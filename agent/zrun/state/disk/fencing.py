@@ -64,9 +64,9 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
 
     Raises OSError, or CheckpointError if this attempt, a newer one or another run has already claimed the directory.
     """
-    existing = reads.retry(partial(read_owners, directory))
-    owner = _owner(existing)
-    newest = max(existing, default=0)
+    owners = reads.retry(partial(read_owners, directory))
+    owner = _owner(owners)
+    newest = max(owners, default=0)
     if owner not in {job, None}:
         raise CheckpointError(
             f"another run, {owner}, has claimed {directory}",
@@ -79,6 +79,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
         raise CheckpointError(f"attempt {number} is not the newest: attempt {newest} has claimed {directory}")
 
     store = get_storage(directory)
+    # The 0 stands in for `device`, which is not written to the file and is filled in below.
     token = FencingToken(job, number, resumed_from, 0, by=secrets.token_hex(8))
     guarded = True
     late = False
@@ -96,7 +97,10 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
 
 
 def _create(path: StoragePath, text: bytes) -> bool:
-    """Like `Storage.create`, with one retry. Without its claim, an attempt could save nothing."""
+    """Create the claim file, and return False if the store cannot rule out a concurrent creation.
+
+    A disk's error is retried once, because an attempt without its claim could save nothing.
+    """
     store = get_storage(path)
     try:
         return store.create(path, text)
@@ -154,6 +158,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
             )
         if newest < token.attempt:
             return False
+    # Either another job owns the directory, or the claim with this attempt's number is not the one it wrote.
     raise CheckpointError(
         f"attempt {token.attempt} has lost {directory}: another run has claimed it", code=ErrorCode.CHECKPOINT_UNUSABLE
     )

@@ -53,7 +53,7 @@ _SMALLEST_SHARD: Final = 4 << 10
 _ROOM_IN_STORES: Final = 3
 """Nothing is stored unless the disk has this multiple free, so that the script's own saves still fit."""
 _COMPARING_S: Final = 0.5
-"""How long a save waits for the comparison. That of a small model then never counts as incomplete."""
+"""How long a save waits for the comparison with the files. This is enough for a small model's to finish."""
 _CLOSING_S: Final = 10.0
 
 
@@ -137,15 +137,18 @@ class FrozenTensors:
             from_scratch: Nothing was loaded before the constructor that a restarted script would not load.
 
         """
-        shards, began = self._identify(None if restored else self._set_up)
+        shards, initial_shards = self._identify(None if restored else self._set_up)
         try:
+            # The ranks find their equal shards. `writes` has the indices of those that this rank would write, and so
+            # owns. `equal` has the holders of each shard. No weights are named, so no divergence is reported.
             replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
         except CheckpointError:  # on every rank
             return
 
-        self._owned = {shards[index].key: began[shards[index].key] for index in replicas.writes}
+        self._owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
-        as_set_up = {key for key, shard in began.items() if self._set_up.get(key) == shard}
+        # The shards that no restore has changed.
+        as_set_up = {key for key, shard in initial_shards.items() if self._set_up.get(key) == shard}
         self._not_in_files = set(self._owned)
         try:
             self._search_files([shard for shard in shards if shard.key in as_set_up])
@@ -161,7 +164,7 @@ class FrozenTensors:
         owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in self._owned.values())))
         unstored_bytes = sum(self._consensus.numbers(self._size_of(self._unstored())))
         self.bytes = owned_bytes if self._check_room(unstored_bytes) else owned_bytes - unstored_bytes
-        self._began = began
+        self._began = initial_shards
         self._names = sorted({shard.name for shard in shards})
         atexit.register(self._at_exit)
 
@@ -172,6 +175,7 @@ class FrozenTensors:
             return
         try:
             live = self._live(keys)
+            # A shard that is no longer among the frozen ones counts as changed too.
             self._changed |= {self._owned[key] for key in keys} - {shard for shard, _ in live}
             self._changed.update(writer.write_batch(live))
         except (CheckpointError, MemoryError, RuntimeError) as error:
@@ -191,17 +195,17 @@ class FrozenTensors:
         on_their_way = set() if stop_by is None else uncompared - unstored
         if stop_by is not None and writer is not None and not writer.failed:
             on_their_way |= unstored & self._may_be_rebuilt
-        needed = (uncompared | unstored) - on_their_way
-        needed |= {key for key, shard in self._owned.items() if shard in self._changed}
+        must_save = (uncompared | unstored) - on_their_way
+        must_save |= {key for key, shard in self._owned.items() if shard in self._changed}
         # An owner tells the other holders of a shard that it is needed.
-        needs_of_ranks = self._consensus.distinct(sorted(needed & self._replicated))
-        needed.update(key for keys, _ in needs_of_ranks for key in keys)
+        needs_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
+        must_save.update(key for keys, _ in needs_of_ranks for key in keys)
         if on_their_way and writer is not None:
             self._stop_by = stop_by
 
         written = {index: state.shards[index] for index in state.replicas.writes}
         chosen = {
-            index: shard for index, shard in written.items() if shard.key in self._began and shard.key not in needed
+            index: shard for index, shard in written.items() if shard.key in self._began and shard.key not in must_save
         }
         return self._unchanged(chosen)
 
@@ -213,10 +217,10 @@ class FrozenTensors:
             return False
         self._omittable_in_memory = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
-            needed = self._owned.keys() - self._read_back
-            needs_of_ranks = self._consensus.distinct(sorted(needed & self._replicated))
+            must_save = self._owned.keys() - self._read_back
+            needs_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
             self._omittable_in_memory = (
-                self._began.keys() - needed - {key for keys, _ in needs_of_ranks for key in keys}
+                self._began.keys() - must_save - {key for keys, _ in needs_of_ranks for key in keys}
             )
         return True
 
@@ -230,7 +234,7 @@ class FrozenTensors:
         return omitted
 
     def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
-        """Return the content ids of the shards that are as the training began with them."""
+        """Return the content ids of those `chosen` shards that have not changed since the training began."""
         try:
             now = _describe(chosen.values())
         except (CheckpointError, MemoryError, RuntimeError):
@@ -310,15 +314,16 @@ class FrozenTensors:
         self._stamps = stamp_files(self.files.paths)
         quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
         parameters = self._train_state.parameters()
+        # Quantized weights cannot be compared with the files, so they count as found there.
         for shard in as_set_up:
             component = shard.name.removeprefix("custom/").partition("/")[0]
             if component in quantized and _is_packed(shard, parameters):
                 self._not_in_files.discard(shard.key)
-        likely = {key for key in self._not_in_files if self.files.may_have(self._owned[key])}
-        self._not_in_files -= likely
-        self._uncompared = likely
-        largest_first = sorted(likely, key=lambda key: -self._owned[key].bytes)  # embeddings are changed most often
-        if likely:
+        same_head = {key for key in self._not_in_files if self.files.may_have(self._owned[key])}
+        self._not_in_files -= same_head
+        self._uncompared = same_head
+        largest_first = sorted(same_head, key=lambda key: -self._owned[key].bytes)  # embeddings are changed most often
+        if same_head:
             self._comparing.start(lambda: self._compare(largest_first))
 
     def _compare(self, keys: list[str]) -> None:
@@ -364,6 +369,7 @@ class FrozenTensors:
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
 
     def _live(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:
+        """Pair the description of each owned shard in `keys` with the script's tensor, if that is still frozen."""
         return [
             (self._owned[shard.key], shard.local) for shard in self._train_state.frozen_shards() if shard.key in keys
         ]

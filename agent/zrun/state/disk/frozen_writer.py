@@ -40,11 +40,13 @@ class FrozenWriter:
         self.stored: dict[str, Path] = {}
         """The file of each content id."""
         self.failed = ""
+        """The reason for the failure, or "" while there is none."""
         self._batches = 0
         self._writing = BackgroundTask("zrun-frozen")
         self._rest = BackgroundTask("zrun-frozen-rest")
         self._cancelled = threading.Event()
         self._copying = threading.Lock()
+        """Held while the thread of `write_rest` reads tensors, so that `cancel` can wait for it."""
 
     @property
     def is_idle(self) -> bool:
@@ -77,15 +79,15 @@ class FrozenWriter:
         """Start a thread that calls `shards` and writes them all. Training must have stopped: it reads the tensors."""
 
         def write_all() -> None:
-            left = shards()
+            unwritten = shards()
             try:
-                while self._writing.wait() and left and not self.failed:
+                while self._writing.wait() and unwritten and not self.failed:
                     with self._copying:
                         if self._cancelled.is_set():
                             return
-                        left = [pair for pair in left if pair[0].content_id not in self.stored]
-                        changed = self.write_batch(left)
-                        left = [pair for pair in left if pair[0] not in changed]
+                        unwritten = [pair for pair in unwritten if pair[0].content_id not in self.stored]
+                        changed = self.write_batch(unwritten)
+                        unwritten = [pair for pair in unwritten if pair[0] not in changed]
             except Exception as error:
                 self.failed = f"{type(error).__name__}: {error}"
 
@@ -104,23 +106,24 @@ class FrozenWriter:
 
     def forget_deleted(self) -> None:
         """Drop the entries whose file is gone. zrun deletes the store if the script runs out of space."""
-        gone = {path for path in set(self.stored.values()) if not os.path.exists(path)}  # noqa: PTH110 - it never raises
-        if gone:
+        deleted_files = {path for path in set(self.stored.values()) if not os.path.exists(path)}  # noqa: PTH110 - it never raises
+        if deleted_files:
             self.failed = self.failed or f"files in {self._folder} were deleted"
-            self.stored = {key: path for key, path in list(self.stored.items()) if path not in gone}
+            self.stored = {key: path for key, path in list(self.stored.items()) if path not in deleted_files}
 
     def _write(self, copies: Mapping[str, bytearray]) -> None:
         final = self._folder / f"{file_prefix(self._rank)}{secrets.token_hex(6)}.safetensors"
         unfinished = final.with_suffix(".tmp")
-        head = encode_header([Entry(key, "U8", [len(data)], len(data)) for key, data in copies.items()], {})
+        header = encode_header([Entry(key, "U8", [len(data)], len(data)) for key, data in copies.items()], {})
 
         try:
-            if self._batches == 1:  # later, a missing folder means that its space is needed
+            # Only the first batch creates the folder. If it is missing later, it was deleted to free space.
+            if self._batches == 1:
                 make_shared_folder(self._folder)
                 fsync_folder(self._folder.parent)
                 self._remove_unfinished()
             with get_storage(unfinished).new_file(unfinished, 0) as file:
-                for data in (bytearray(head), *copies.values()):
+                for data in (bytearray(header), *copies.values()):
                     if self._cancelled.is_set():
                         raise InterruptedError("the training has ended")
                     file.write(memoryview(data))

@@ -114,7 +114,9 @@ class Restorer:
         others: bool,
         committed: int | None = None,
     ) -> RestoreResult:
-        """Restore from `directory`, or else from `start_from`. `others` ignores other runs in `directory`.
+        """Restore from `directory`, or else from `start_from`.
+
+        With `others`, checkpoints of other runs in `directory` are ignored. Without it, they are an error.
 
         `committed` is a step that this job has saved in `directory`. Raises CheckpointError if it is set and no
         checkpoint is left.
@@ -124,6 +126,7 @@ class Restorer:
         for candidate in candidates:
             reason = self._try(candidate, partial(self._load, candidate.place, train_state, fingerprint))
             if reason is None:
+                # `insist` retries once, and then raises UnreadableError.
                 progress = reads.insist(candidate.path, partial(self._finish, candidate.place, train_state))
                 return RestoreResult(progress, candidate.place, skipped, own=candidate.job == self._job)
             skipped.append({"path": candidate.path, "reason": reason})
@@ -162,6 +165,7 @@ class Restorer:
         return None
 
     def _read_progress(self, path: StoragePath) -> _Outcome:
+        """Read only a checkpoint's progress, into `_previewed`."""
         try:
             manifest = manifests.read_outline(path, rank=self._consensus.rank)
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
@@ -176,6 +180,7 @@ class Restorer:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
 
         def survey() -> list[Any]:
+            # First finish what a crash has interrupted: a checkpoint's replacement, or the commit of written files.
             commit.recover_replaced(directory)
             drafts.commit_finished(directory, self._job)
             return [
@@ -211,7 +216,9 @@ class Restorer:
         return candidates, started_fresh
 
     def _try(self, candidate: CheckpointFolder, read: Callable[[], _Outcome]) -> str | None:
-        """Have a candidate `read`. Return None, or the same reason for skipping it on every rank.
+        """Call `read` for a candidate, with retries. Return None on success, or else the reason to skip it.
+
+        The reason is the same on every rank.
 
         Raises CheckpointError if it is intact but incompatible, or if an error may be transient.
         """
@@ -239,7 +246,10 @@ class Restorer:
         return all(self._consensus.gather(read_errors.is_incomplete(path)))
 
     def _raise_if_transient(self, path: StoragePath, reason: str | None, errnos: set[int]) -> str | None:
-        """Return `reason`, or raise CheckpointError if it is transient: a fallback would invalidate this one."""
+        """Return `reason` if the checkpoint itself is at fault, and raise CheckpointError if the error may pass.
+
+        Resuming from an older checkpoint would invalidate this one, although it may be intact.
+        """
         if errnos == {errno.ENOENT} and self._missing_everywhere(path):
             return reason
         if errnos == {read_errors.RAISED}:
@@ -253,38 +263,44 @@ class Restorer:
         manifest = None
         failure = None
         mismatches = []
-        trouble = 0
+        error_number = 0
         try:
             stored = manifests.read_outline(path, rank=self._consensus.rank)
+            # An imported checkpoint gets the script's names and dtypes. zrun's own manifests come back unchanged.
             manifest = imported.adapt(stored, train_state)
             self._manifest = stored if manifest is stored else None
             mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             failure = str(error)
-            trouble = read_errors.transient_errno(error)
-        reason, errnos = self._agree(failure, trouble)
+            error_number = read_errors.transient_errno(error)
+        reason, errnos = self._agree(failure, error_number)
         if reason is not None or manifest is None:
             return reason, errnos
 
-        fresh = imported.starts_fresh(manifest, train_state)
-        self._check_compatible(path, [difference for difference in mismatches if difference.key not in fresh])
+        # If only weights were imported, components such as the optimizer keep their initial state.
+        fresh_components = imported.starts_fresh(manifest, train_state)
+        self._check_compatible(
+            path, [difference for difference in mismatches if difference.key not in fresh_components]
+        )
+        # The remaining mismatches are allowed. Each names the parts that must then not be loaded.
         skip = frozenset(name for difference in mismatches for name in difference.skip)
 
         damaged = False
         lacking: list[str] = []
         try:
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
+                # During the load, the reader adds the omitted frozen tensors that it cannot find.
                 source.lacking = lacking
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
             failure = str(error)
             damaged = isinstance(error, DamagedError)
-            trouble = read_errors.transient_errno(error)
+            error_number = read_errors.transient_errno(error)
         except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
             failure = f"{type(error).__name__}: {message_of(error)}"
-            trouble = read_errors.RAISED
+            error_number = read_errors.RAISED
 
-        reason, errnos = self._agree(failure, trouble)
+        reason, errnos = self._agree(failure, error_number)
         if reason is not None and not errnos:
             self._mark(path, manifest, reason, damaged=damaged)
         if reason is None and manifest.omitted is not None:
@@ -302,11 +318,12 @@ class Restorer:
 
     def _agree(self, failure: str | None, trouble: int) -> _Outcome:
         """Combine the failure reasons and transient error numbers of all ranks."""
-        seen = self._consensus.gather([failure, trouble])
-        reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(seen) if text is not None)
-        return reasons or None, {int(number) for _, number in seen} - {0}
+        outcomes = self._consensus.gather([failure, trouble])
+        reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(outcomes) if text is not None)
+        return reasons or None, {int(number) for _, number in outcomes} - {0}
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
+        """Raise CheckpointError if any rank has a mismatch that `--allow-changed` does not cover."""
         seen = self._consensus.distinct([[mismatch.key, mismatch.text] for mismatch in mismatches])
         texts = {text: key for pairs, _ in seen for key, text in pairs}
         refused = {text: key for text, key in texts.items() if key not in self._allowed}

@@ -55,7 +55,7 @@ class StagedState:
     """A copy of the state, ready to be written. `problem` says why this rank could not make the copy."""
 
     shards: dict[str, Shard]
-    """The copies, by their key in the file. Each has the name that it gets in the manifest."""
+    """The copies, by their key in the file. A shard's `name` is the one that it gets in the manifest."""
     values: dict[str, Any]
     progress: Progress
     problem: str | None
@@ -80,7 +80,7 @@ class DiskSaver:
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
         self.directory = directory
         self.collect: Callable[[Consensus, StoragePath], Callable[[], None]] | None = None
-        """Set if some ranks cannot write there themselves; see zrun.state.first_node."""
+        """If some ranks cannot reach `directory`, this sends their files to rank 0; see zrun.state.first_node."""
         self.back = back
         self.doing = ""
         """A description of the current stage of the background save."""
@@ -103,11 +103,13 @@ class DiskSaver:
 
         `omitted` has the content ids of the shards that are only listed, by index.
         """
+        # The shards that this rank writes: each one's name in the manifest, by its index in `state.shards`.
         names = state.replicas.writes
         omitted = omitted or {}
         shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
         staged = StagedState({}, state.values, state.progress, None)
         for index, content_id in omitted.items():
+            # `stored_as` gives the catalog's entry, or None for an empty part of a tensor.
             if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
                 staged.listed.append(listed)
                 staged.omitted.append((listed._replace(name=names[index]), content_id))
@@ -119,6 +121,7 @@ class DiskSaver:
                 self._buffers.release()
                 tensors = copy.tensors
                 digests = copy.digests
+                # This is called later, when the loop below has filled `keys`.
                 staged.digests = lambda: {keys[index]: digest for index, digest in digests().items() if index in keys}
             elif fits:
                 tensors = self._buffers.copy(shards)
@@ -131,6 +134,7 @@ class DiskSaver:
                     continue
                 staged.listed.append(listed)
                 shard = replace(source, name=names[index], local=tensors[index])
+                # A further shard of the same tensor needs a key of its own in the file.
                 keys[index] = shard.key if shard.name in staged.shards else shard.name
                 staged.shards[keys[index]] = shard
         except CheckpointError as error:
@@ -152,6 +156,7 @@ class DiskSaver:
         failed = self.back.problems(staged.problem)
         _raise_if({rank: [None, CheckpointError.code, text, ""] for rank, text in failed.items()})
 
+        # These exchanges go to rank 0. `values` and `catalog` are functions, which it calls to merge what it got.
         parts = Parts(self.back)
         progress = staged.progress
         values = collect_values(parts, [staged.values], progress.strategy)
@@ -161,6 +166,7 @@ class DiskSaver:
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
         def publish() -> list[Any]:
+            """Runs on rank 0, once `written` has been set below."""
             files = [ShardFile(*fields) for fields in written if fields]
             manifest = Manifest(
                 job=stamp.job,
@@ -213,6 +219,7 @@ class DiskSaver:
         """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
 
         def act() -> Any:
+            # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
             if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
                 unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
             file_fields = None
@@ -246,6 +253,7 @@ class DiskSaver:
 
 def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFile:
     def index(spans: Mapping[str, Span]) -> bytes:
+        """Encode the file's index of byte ranges. An omitted shard has the empty range from 0 to 0."""
         written = [
             (shard.name, (spans[key].start, spans[key].end, shard.offsets, shard.local.shape, spans[key].digest))
             for key, shard in staged.shards.items()

@@ -48,8 +48,8 @@ class Retention:
     @property
     def copies(self) -> int:
         """The peak number of checkpoints. The oldest is deleted only after a new one is committed."""
-        rounds = self.total_steps // self.every if self.every and self.total_steps else 0
-        return max(1, self.last) + 1 + max(0, rounds - max(1, self.last))
+        periodic_checkpoints = self.total_steps // self.every if self.every and self.total_steps else 0
+        return max(1, self.last) + 1 + max(0, periodic_checkpoints - max(1, self.last))
 
 
 class Room(NamedTuple):
@@ -60,7 +60,7 @@ class Room(NamedTuple):
     free: int
 
     def fits(self, copies: int) -> bool:
-        """Whether the next save fits, and so many checkpoints do once the existing ones have been replaced."""
+        """Whether the next save fits now, and `copies` checkpoints fit once the existing ones have been replaced."""
         return self.free < 0 or (self.needed <= self.free and self.needed * copies <= self.free + self.held)
 
 
@@ -121,21 +121,25 @@ def _sizes(directory: StoragePath) -> list[int]:
 
 def estimate(train_state: TrainState) -> int:
     """Estimate the unsharded size in bytes of the state after every optimizer's first step."""
-    seen: dict[int, int] = {}
+    bytes_by_tensor: dict[int, int] = {}
     for model in train_state.indexes().values():
         for tensor in (*model.parameters.values(), *model.buffers.values()):
             if not torch.nn.parameter.is_lazy(tensor):
                 shape, dtype = model.describe(tensor)  # an engine leaves the parameter itself empty, or a part
-                seen[id(tensor)] = math.prod(shape) * dtype.itemsize
+                bytes_by_tensor[id(tensor)] = math.prod(shape) * dtype.itemsize
 
     engines = train_state.engines
     optimizers = sum(
         _estimate_optimizer(optimizer, engines.partitions(optimizer)) for optimizer in train_state.optimizers.values()
     )
-    return sum(seen.values()) + engines.master_bytes() + optimizers
+    return sum(bytes_by_tensor.values()) + engines.master_bytes() + optimizers
 
 
 def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Partition | torch.Tensor]] | None) -> int:
+    """Return the bytes of an optimizer's state: measured where it exists, and otherwise predicted from its class.
+
+    Under an engine such as DeepSpeed, `partitions` has what each group updates in the place of its parameters.
+    """
     total = 0
     for index, group in enumerate(optimizer.param_groups):
         parameters = group["params"] if partitions is None else partitions[index]
@@ -154,7 +158,7 @@ def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Part
 
 
 def _trained_bytes(partition: Partition) -> int:
-    """Return the size of the whole parameters that it has parts of, in its dtype."""
+    """Return the full size of the trained parameters of which the partition holds parts, in the partition's dtype."""
     shapes = {id(segment.parameter): segment.shape for segment in partition.segments if segment.parameter.requires_grad}
     return sum(map(math.prod, shapes.values())) * partition.tensor.element_size()
 

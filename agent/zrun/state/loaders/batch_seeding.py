@@ -37,7 +37,7 @@ class BatchSeeder:
         self.epoch = 0
         self._skip = 0
         self.skips = 0
-        """Increases with each request that an iterator skip batches."""
+        """Increases whenever an iterator is told to skip, so that a caller can see whether `skipping` had an effect."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def off(self) -> None:
@@ -73,16 +73,18 @@ class BatchSeeder:
         """Seed this process for the indices, or return a request that seeds the worker."""
         if self.seed is None:
             return index
-        stream = iterator._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
+        is_stream = iterator._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
         in_process = isinstance(iterator, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
-        key = iterator._num_yielded if stream else index  # noqa: SLF001
+        key = iterator._num_yielded if is_stream else index  # noqa: SLF001
         seed = _derive_seed(self.seed, self.epoch, repr(key))
 
         if in_process:
             seed_sample(seed)
-        elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
+        elif isinstance(index, list) and not is_stream:  # a stream's workers continue from their own seeds
             worker_pools.note_seeded(iterator)
-            return SeededRequest(list(index), seed, own=False)  # it is pickled later, and a sampler may reuse it
+            # The list is copied, because it is pickled later and a sampler may reuse it. `own=False` seeds only the
+            # worker's global generators, and not those that the dataset holds.
+            return SeededRequest(list(index), seed, own=False)
         return index
 
 

@@ -160,7 +160,8 @@ class Cursor:
             reading: Surrounds each read.
 
         """
-        has_begun = any(cursor.track is not None for cursor in self._cursors)  # a wrapper has been too early
+        # A pass has a track once it has begun. If a wrapper has begun one already, it is too late to seek.
+        has_begun = any(cursor.track is not None for cursor in self._cursors)
         pairs = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
         self._saved = []
         self.close()
@@ -168,13 +169,15 @@ class Cursor:
         outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
         self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
         if self._gather is not None:
-            of_ranks = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
-            self.outcome = combine([SeekOutcome(*values) for values in of_ranks])
+            rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
+            self.outcome = combine([SeekOutcome(*values) for values in rank_outcomes])
 
+        # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
         if not is_kept:
             self._return_to_start(pairs, reset, reading)
         elif self._patches is not None:
+            # Accelerate calls set_epoch() when its pass begins, which could return the stream to its start.
             for loader in self.loaders:
                 dispatch.omit_set_epoch(loader, self._patches)
         if unread and pairs:
@@ -217,7 +220,7 @@ class Cursor:
 
         With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
         """
-        # A rank without a stream skips by index, and would not come to the exchange.
+        # `is_followed` is false if a rank has no stream. That rank skips by index, and would miss the gather below.
         if not self.outcome.is_followed or position != COMPARED_BATCHES or position >= target:
             return False
         # After a doubtful seek, the read is short, and it leaves a position to which later resumes can seek.

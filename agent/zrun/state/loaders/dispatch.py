@@ -39,6 +39,7 @@ def reads_per_batch(loader: Any, base: Any) -> int | None:
     if not is_dispatcher(loader):
         return None
 
+    # A dispatcher reads only on rank 0: one batch that the ranks split or share, or else one batch for each rank.
     if loader.state.process_index:
         return 0
     if loader.split_batches or getattr(loader, "submesh_tp", None):
@@ -57,7 +58,7 @@ def set_epoch(loader: Any) -> None:
 
 
 def omit_set_epoch(loader: Any, lifetime: Patches) -> None:
-    """Leave out the wrapper's own call until `lifetime` is removed, because it may return a stream to its start."""
+    """Suppress the wrapper's set_epoch(), which may rewind a stream, until the hooks in `lifetime` are removed."""
     if _sets_epoch(loader) and (patches := acquire("stream-epoch")) is not None:
         patches.around(f"{type(loader).__name__}.set_epoch", lambda _original, _epoch: None, on=loader)
         lifetime.on_remove(patches.remove)
@@ -66,7 +67,8 @@ def omit_set_epoch(loader: Any, lifetime: Patches) -> None:
 class Padding:
     """The first samples of a pass, one for each rank, with which a dispatcher fills up the pass's last batch.
 
-    After a seek it would take other samples. So it gets the saved ones as its first round, which nobody trains on.
+    After a seek, the dispatcher would take other samples. So it is given the saved ones as its first round, which the
+    resume drops without training on it.
 
     While training, `add` collects the rows into `packed`, which is saved. After a seek, `as_round` returns them.
     """
@@ -84,6 +86,7 @@ class Padding:
             self.packed.append(packing.pack(rows))
             self.missing_rows -= count
         else:
+            # The batch has no tensors, or they are too large: save no padding at all.
             self.packed = []
             self.missing_rows = 0
 

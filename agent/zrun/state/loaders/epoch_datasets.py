@@ -45,6 +45,7 @@ class EpochDatasets:
 
     @property
     def missing(self) -> list[str]:
+        """The names of the changed attributes that a resume would not restore."""
         return [name for dataset in self._datasets for name in dataset.missing]
 
     def begin_epoch(self) -> None:
@@ -58,7 +59,7 @@ class EpochDatasets:
         return [self._guard.wrap(dataset.changes_before_read)() for dataset in self._datasets]
 
     def survey(self) -> list[Changes | None]:
-        """Find and return the changes of each dataset."""
+        """Return each dataset's changes, or None where they cannot be saved. This also updates `are_changing`."""
         in_epoch = self._start is not None
         changes = []
         for dataset in self._datasets:
@@ -74,7 +75,7 @@ class EpochDatasets:
         now = self.survey()
         recent = []
         for read in self.recent:
-            # A change that cannot be saved may have come before that read.
+            # If a dataset cannot be saved now, drop its earlier moments too: the cause may precede them.
             pairs = zip(read or (), now, strict=False)
             recent.append([None if current is None else pack(earlier) for earlier, current in pairs])
         return {"layout": self._layout(), "start": self._start, "recent": recent, "now": list(map(pack, now))}
@@ -90,7 +91,7 @@ class EpochDatasets:
             self._report_reset(saved)
 
     def _report_reset(self, saved: Mapping[str, Any]) -> None:
-        """Report the attributes that start over. A stream's are its position, on which the resize itself reports."""
+        """Report the attributes that start over. Streams are left out, because the resize reports their position."""
         names: list[str] = []
         with self._guard:
             for dataset, packed in zip(self._datasets, saved["now"], strict=False):

@@ -36,12 +36,15 @@ class FirstBatches:
     """
 
     def __init__(self, loaders: Sequence[Any]) -> None:
+        # `base_of` gives the DataLoader inside any wrappers.
         bases = [loader if (base := base_of(loader)) is None else base for loader in loaders]
         self.is_used = any(map(is_stream, bases)) and all(getattr(base, "in_order", True) for base in bases)
         self._guard = Guard("the record of a stream's first batches", current_rank().warn)
         self._workers = [base.num_workers for base in map(base_of, loaders) if base is not None]
         self._batches: list[list[Any]] = []
+        """For each batch of this pass, each field's digest, or a small copy that is still on its device."""
         self._earlier: list[list[int]] = []
+        """The digests from the earlier attempt, in the same form."""
 
     def add(self, position: int, batch: Any) -> None:
         if self.is_used and len(self._batches) == position < COMPARED_BATCHES:
@@ -92,7 +95,8 @@ def _show_same_order(earlier: list[list[int]], current: list[list[int]]) -> bool
     if earlier[0] == current[0]:
         return True
 
-    # A field such as the labels identifies the samples, unless it is constant.
+    # Regroup the digests by field. If one field, such as the labels, varies from batch to batch and repeats its earlier
+    # sequence, the samples are the same.
     earlier_fields = zip(*earlier, strict=False)
     current_fields = set(zip(*current, strict=False))
     return any(len(set(field)) > 1 and field in current_fields for field in earlier_fields)

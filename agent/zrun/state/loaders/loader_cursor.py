@@ -72,6 +72,7 @@ class LoaderCursor:
         self._is_dispatched = dispatch.is_dispatcher(loader)
         self._source = sources.choose_source(base)
         if reads is None and not self._source.obstacle:
+            # The batches of an unknown wrapper cannot be converted to positions. A plain Source takes no marks.
             self._source = sources.Source(base, f"the loader is wrapped in {type(loader).__name__}")
 
         self._initial_counters = self._counters()
@@ -143,7 +144,8 @@ class LoaderCursor:
         """Update the time that a re-read would take: that of the rank's reads, or that of its busiest worker."""
         now = time.monotonic()
         busy_s = self._followed.busy_s if self._followed is not None else None
-        if self._workers and not busy_s:  # the loader has workers of its own kind, which may have been busy all along
+        # Workers that do not report may have been busy all along, so all the time since the last read counts.
+        if self._workers and not busy_s:
             began_at = self._last_read_at or began_at
         self._last_read_at = now
         self._waited_s += now - began_at
@@ -166,7 +168,10 @@ class LoaderCursor:
     # Saving
 
     def _counters(self) -> dict[str, int]:
-        """A loader with a state may count its epochs, as litData's does. A pass without a seek needs that too."""
+        """Return the integer attributes of a loader with its own state. litData's, for example, counts its epochs.
+
+        They are saved apart from the marks, because a pass without a seek needs them too.
+        """
         if not (self._source.has_own_state and isinstance(self.base, DataLoader)):
             return {}
         return {name: value for name, value in vars(self.base).items() if type(value) is int}
@@ -194,6 +199,7 @@ class LoaderCursor:
             with self._guard:
                 self._source.take_origin(track)
         state = track.state_dict(unread * self._reads_per_batch)
+        # If this pass has yielded fewer batches than were trained on, it cannot be the epoch's first.
         if (
             self._reads_per_batch
             and state["mark"] is not None
@@ -234,6 +240,7 @@ class LoaderCursor:
         mark = Mark(**saved["mark"])
         outcome = self._try(mark, target, saved, reading)
         if self._opened is not None and self.track is not None:
+            # The new track takes over what the earlier attempt knew, including that the state varies with the position.
             self.track.state_changes = True
             self.track.first_digests = list(saved["first_digests"])
             self.track.origin = saved["origin"] and Mark(**saved["origin"])
@@ -255,6 +262,7 @@ class LoaderCursor:
         # Before its first sample, a stream may still describe the previous pass. So the state needs a trial.
         is_usable = self._source.has_own_state and not saved["counters"]
         if origin.digest is not None:
+            # Read one batch from the origin, and compare its digest.
             is_usable = self._try(origin, 1, saved, reading).quality == Quality.EXACT
             self.undo()
             reset()
@@ -275,6 +283,7 @@ class LoaderCursor:
     def _open(self, mark: Mark) -> "_Batches":
         track = self._begin_track(mark)
         if mark.position:
+            # Taking this mark has cost no time in this attempt.
             track.add(mark, 0.0)
         else:
             track.origin = mark
@@ -285,7 +294,7 @@ class LoaderCursor:
         """Load the mark and read up to `target`. If the stream raises, a read from its start will show that again."""
 
         def count_from_mark(original: Callable[..., Any], batches: Any) -> Any:
-            """A batch's id and seed follow from the count of torch's iterator."""
+            """Make torch's iterator count on from the mark, because a batch's id and seed follow from its count."""
             is_first = self.track is not None and self.track.position == mark.position
             is_of_loader = batches._dataset is getattr(self.base, "dataset", None)  # noqa: SLF001
             # StatefulDataLoader restores the count, but doubles it if it has to read up to the position.
@@ -296,6 +305,7 @@ class LoaderCursor:
         counting = Patches(self._patches.feature, self._patches.module)
         counting.around("_BaseDataLoaderIter.__next__", count_from_mark)
         try:
+            # Tell zrun's other hooks that these batches are not trained on, and bypass the script's wrappers.
             with rereading(), current_rank().part(ReceivedBatches).dropping():
                 digests = self._read_from(mark, target, reading)
         except StopIteration:
@@ -316,6 +326,7 @@ class LoaderCursor:
          TRUSTED     the digests prove nothing, but the loader has a state_dict() of its own
          EXACT       the digests agree
         """
+        # The saved digests by position. They end just before the saved position.
         expected = dict(enumerate(saved["digests"], saved["position"] - len(saved["digests"])))
         expected[mark.position] = mark.digest
         matches = [
@@ -360,7 +371,10 @@ class LoaderCursor:
 
 
 def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
-    """Return a batch's digest. Reuse that of its id, unless a loader's own iterator may have changed it since."""
+    """Return a batch's digest, from `last_digest` if it was just computed for the batch's id.
+
+    That is safe only with torch's own iterator, because another may have changed the batch since.
+    """
     if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
         return last_digest[id(batch)]
     return host_digest(batch)

@@ -78,18 +78,20 @@ class TrainingWorkers:
         """`position` is the batch to which a resume will skip. It must be one of the last that were read."""
         followed = self._followed
         # The epoch's first pass is the training's. A callback may have begun later ones.
-        first = followed.first if followed is not None and self._in_epoch else None
-        if followed is None or first is None:
+        first_pass = followed.first if followed is not None and self._in_epoch else None
+        if followed is None or first_pass is None:
             return _between_passes(self.loader)
 
-        first.pool.collect()
+        # Take in the workers' latest reports, which updates `followed`.
+        first_pass.pool.collect()
         state = _facts(self.loader, followed)
-        if first.origin is not None:
+        # A pass has an origin only if persistent workers were running before it.
+        if first_pass.origin is not None:
             state["running"] = True
-            state["origin"] = None if first.pool.failed else _pack(first.origin, followed)
-        if first.pool.current is first and not first.pool.stream:
+            state["origin"] = None if first_pass.pool.failed else _pack(first_pass.origin, followed)
+        if first_pass.pool.current is first_pass and not first_pass.pool.stream:
             state["position"] = position
-            state["inside"] = _pack(first.before(position), followed)
+            state["inside"] = _pack(first_pass.before(position), followed)
         return state
 
     @property
@@ -141,6 +143,7 @@ class OtherLoaders:
     def __init__(self, find: Callable[[Collection[str]], Mapping[str, Any]] = lambda _: {}) -> None:
         self.find = find
         self._created = next(clock)
+        """A tick of the counter that orders passes. Those with a higher one have begun during this training."""
 
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:
         """Return the states of the running workers, without those of the `training` loaders, which are saved elsewhere.
@@ -207,15 +210,15 @@ def _is_running(loader: Any) -> bool:
 def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: bool = False) -> bool:
     """Start, restore or stop persistent workers as saved. Return whether the saved marks fit this loader."""
     rank = current_rank()
-    is_own = saved.get("ranks") == rank.world_size  # otherwise every rank has rank 0's state
-    fits = is_own and saved["workers"] == loader.num_workers
+    has_same_ranks = saved.get("ranks") == rank.world_size  # otherwise every rank has rank 0's state
+    fits = has_same_ranks and saved["workers"] == loader.num_workers
     follower = get_follower() if loader.num_workers else None
     if follower is not None and fits:
         followed = follower.follow(loader)
         followed.reported |= saved["drawn"] is not None
         followed.drawn.update(saved["drawn"] or ())
         followed.seeded = saved["seeded"]
-    if is_own and not fits:
+    if has_same_ranks and not fits:
         _report_other_workers(loader, saved)
 
     if not loader.persistent_workers:
@@ -228,6 +231,7 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
     if follower is not None:
         follower.start(loader, origin)
     elif loader._iterator is None:
+        # Creating the iterator starts the workers, and the loader keeps it.
         iter(loader)
     if seeks:
         return fits
@@ -252,7 +256,11 @@ def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
 
 
 def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
-    """Return a mark as one tensor and plain values. None if a request is something that a checkpoint cannot hold."""
+    """Return a mark as one tensor and plain values, or None if a checkpoint cannot hold its pending requests.
+
+    "words" joins the bytes of all generators' states, and "workers" lists [name, byte count, other values] for each.
+    "pending" has the requests, that is the indices of batches, that the workers had yet to answer.
+    """
     if mark is None or not _is_savable(mark.pending):
         return None
     words = bytearray()
@@ -263,6 +271,7 @@ def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
         )
         words += b"".join(state.words for state in (states or {}).values())
 
+    # A dataset may create a generator only at its first read. The probe is a request that triggers this.
     may_need_probe = not followed.drawn <= GLOBAL_NAMES
     return {
         "seed": mark.seed,

@@ -107,9 +107,9 @@ class EpochReader:
         self.datasets = EpochDatasets(loaders if cursor else [], _RECORDED_READS)
         self._first_batches = FirstBatches(_members(loader))
 
-        direct = _find_generators(loader)
-        self._places = direct | _find_nested_generators(loaders, direct)
-        self._places_of_read = direct if self._has_workers else self._places
+        direct_places = _find_generators(loader)
+        self._places = direct_places | _find_nested_generators(loaders, direct_places)
+        self._places_of_read = direct_places if self._has_workers else self._places
         """The generators that a read can change. Workers use their own copies of the nested ones."""
         self._planned = False
         """The workers' states at the position to which `replay` will skip are known."""
@@ -171,6 +171,7 @@ class EpochReader:
         if saved.get("datasets") and all(is_stream(workers.loader) for workers in self._workers):
             old_prefix = f"nested.{saved['datasets']['layout'][0]}."
             saved["datasets"]["layout"][0] = ranks
+            # Inside an epoch, the generators that matter are those at its start. Between epochs, they are the current.
             record = saved["start"] or saved
             states = record["own"].items()
             record["own"] = {path.replace(old_prefix, f"nested.{ranks}.", 1): state for path, state in states}
@@ -193,6 +194,7 @@ class EpochReader:
             return
         self._seeded = seeded
         self.cursor.load_state_dict(saved.get("streams"))
+        # A save of an earlier release describes no workers. Persistent ones were running after the first epoch.
         states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
         for workers, state in zip(self._workers, states, strict=False):
             workers.restore(state, quietly=seeded, seeks=self.cursor.restores_workers())
@@ -274,7 +276,8 @@ class EpochReader:
                 self._recent.append(record)
                 self.datasets.recent.append(attributes)
                 self._reads += 1
-                if self._reads.bit_count() == 1:  # a survey is slow, and snapshots may be rare
+                # Look for changed attributes after 1, 2, 4, ... reads: it is slow, but snapshots may be rare.
+                if self._reads.bit_count() == 1:
                     self.datasets.survey()
                     self._report_missing()
                 if self.cursor.is_used:
@@ -299,7 +302,8 @@ class EpochReader:
         """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
 
         With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
-        With `may_give_up`, a stream that has another order now counts as being at the position. It then ends later.
+        With `may_give_up`, the reading stops early if a stream has another order now. The stream then counts as being
+        at the saved position, so its epoch gets longer.
         """
         saved = self._restored
         self._restored = None
@@ -315,6 +319,7 @@ class EpochReader:
         self._end_plans()
         _set_own_states(self._places, saved["own"])
         self._order.restore(saved.get("order"), "now")
+        # With 0 reads left, the attributes get the values that they had at the save.
         self.datasets.catch_up(saved.get("datasets"), 0)
         if target:
             for workers in self._workers:
@@ -330,6 +335,7 @@ class EpochReader:
         elif differs and not self.cursor.has_reported_risk:
             self._report_difference()
         elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
+            # Report that the resumed data was checked, and is as recorded.
             Agreed.DATA.report(current_rank())
 
     def drop(self, iterator: Iterator[Any], batches: int) -> None:
@@ -353,9 +359,9 @@ class EpochReader:
         progress = RereadProgress(target, self.cursor.outcome.reason)
 
         while self.batches < target:
-            if (left := target - self.batches) <= len(recent):
-                recent[-left].apply(self._places)
-                self.datasets.catch_up(saved.get("datasets"), left)
+            if (reads_left := target - self.batches) <= len(recent):
+                recent[-reads_left].apply(self._places)
+                self.datasets.catch_up(saved.get("datasets"), reads_left)
 
             with rereading():
                 try:
@@ -438,6 +444,7 @@ def _find_generators(loader: Any) -> _Places:
     places: _Places = {}
     seen = {id(loader)}
     owners = [("loader", loader)]
+    # The list grows during the loop.
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
             is_created_late = value is None and name == "generator"  # as by a collator

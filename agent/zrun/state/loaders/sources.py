@@ -58,7 +58,10 @@ def choose_source(loader: Any) -> "Source":
 
 
 def _seeks_by_reading(loader: Any) -> bool:
-    """StatefulDataLoader does so, without showing progress, if neither the stream nor its iterator has a state."""
+    """Whether it is a StatefulDataLoader that would restore its position by reading, without showing progress.
+
+    That happens if neither the stream nor its iterator has a state.
+    """
     if not (type(loader).__module__.startswith("torchdata.") and is_stream(loader)):
         return False
     return not has_state_dict(loader.dataset) and inspect.isgeneratorfunction(type(loader.dataset).__iter__)
@@ -126,7 +129,8 @@ class InProcess(Source):
         if not self._has_stopped_workers:
             return iterate()
 
-        # Workers that had persisted would draw no seed from the rank's generator. A loader may start them late.
+        # `end_pass` has stopped persistent workers. Starting them again draws a seed that an undisturbed run would not
+        # draw, so the draw is undone. Some loaders start their workers only at the first read.
         self._has_stopped_workers = False
         with preserve_states():
             iterator = iterate()
@@ -142,7 +146,7 @@ class InProcess(Source):
 
     def _take(self) -> TakenState:
         self._takes += 1
-        if self._takes.bit_count() == 1:  # a search is slow
+        if self._takes.bit_count() == 1:  # a search is slow, so it runs only for takes 1, 2, 4, ...
             self._find_generators()
         states = {name: worker_generators.read(generator) for name, generator in self._generators.items()}
         return self._state.take(states)
@@ -179,6 +183,7 @@ class InProcess(Source):
         (self._loaded_part,) = mark.parts
         self._state.load(self._loaded_part)
         iterator = iterate()
+        # Note which attributes the load has set, so that `end_pass` can keep them from affecting later epochs.
         self._state.loaded()
         return iterator
 
@@ -283,10 +288,12 @@ class InWorkers(Source):
     def _complete(self, track: Track) -> None:
         if self._mark is not None:
             track.add(self._mark, self._cost_s)
+            # The pass goes on. This only clears the request, so that the next mark can be asked for.
             self.end_pass()
 
     def open(self, mark: Mark, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         stop_workers(self.loader)
+        # The follower hands these to the new workers that `iterate` starts.
         self._followed.seed = mark.parts[0]["seed"]
         self._followed.stream_parts = mark.parts
         try:

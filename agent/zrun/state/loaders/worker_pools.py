@@ -134,6 +134,7 @@ class PoolPass:
         states = []
         for history in self._history:
             earlier = [recorded for after, recorded in history if after < position]
+            # The worker's states before that batch have already dropped out of its history.
             if history and not earlier:
                 return None
             states.append(earlier[-1] if earlier else None)
@@ -167,13 +168,14 @@ class Pool:
         worker_reports.inboxes[self.address] = self._inbox
 
         self._latest: list[States | None] = [None] * self.size
+        """Each worker's states as of its last report."""
         self._unanswered: dict[int, Any] = {}
         """The requests of the current pass, by their number. Those for a stream are not kept."""
         self._probe: list[Any] = []
         self._restored: PoolMark | None = None
         """The workers were told to return to this mark, and will report at the start of the next pass."""
         self._tasks: object = None
-        """torch's table of the current pass. It creates a new one for each."""
+        """torch's `_task_info` of the current pass. Another object there shows that a new pass has begun."""
 
     def mark(self, states: list[States | None], pending: list[list[Any]] | None = None) -> PoolMark:
         return PoolMark(self.seed, list(states), self._probe, pending or [[] for _ in states])
@@ -181,8 +183,8 @@ class Pool:
     def carried(self) -> PoolMark | None:
         """Return what persistent workers would take into a pass that began now, if that is known.
 
-        They first load what was requested for the current pass, even if nobody reads it. In a stream, that cannot be
-        repeated without all that came before.
+        The workers first load all that was requested for the current pass, even if nobody reads it, so the mark lists
+        those requests. It lists none for a stream, whose batches cannot be loaded again without all earlier ones.
         """
         self.collect()
         if self.failed or self.current is None:
@@ -264,6 +266,7 @@ class Pool:
         """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
         assert self.current is not None
         self.current.skipped = count
+        # Advance the turn to the worker that would have loaded batch `count`.
         for _ in range(count % self.size):
             next(iterator._worker_queue_idx_cycle)
         self._follow_plan(iterator, self.current)
@@ -336,6 +339,7 @@ class PoolFollower:
         """
         followed = self.follow(loader)
         pool = self.pool_of(loader._iterator)
+        # New workers are needed if the running ones are not followed, have another seed, or lack a saved state.
         if mark is not None and (pool is None or pool.seed != mark.seed or None in mark.states):
             stop_workers(loader)
 
@@ -353,7 +357,7 @@ class PoolFollower:
 
     def create(self, original: Callable[..., None], iterator: Any, loader: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`: give torch a loader whose multiprocessing context starts reporting workers."""
-        seen = loader
+        loader_view = loader
         with self.guard:
             wanted = loader in self._loaders or (
                 loader.persistent_workers and not training_of(current_rank()).uses_session
@@ -363,11 +367,11 @@ class PoolFollower:
                 self._pools[iterator] = pool
                 context = loader.multiprocessing_context or torch.multiprocessing
                 process = functools.partial(self._process, context, iterator, loader)
-                seen = _View(loader, multiprocessing_context=_View(context, Process=process))
+                loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
                 if pool.followed.stream_parts is not None:
                     pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.stream_parts)
-                    seen = _View(seen, worker_init_fn=pool.seeking)
-        original(iterator, seen, *args, **kwargs)
+                    loader_view = _View(loader_view, worker_init_fn=pool.seeking)
+        original(iterator, loader_view, *args, **kwargs)
 
     def _process(self, context: Any, iterator: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
         """Create a worker. The parameters of torch's loop change with its version, so arguments are told by value."""
@@ -380,6 +384,7 @@ class PoolFollower:
                 (seed_at,) = (index for index, argument in enumerate(arguments) if argument is iterator._base_seed)
                 arguments[seed_at] = pool.seed
                 answers = iterator._worker_result_queue
+                # The queue of requests is the only other argument of the same type as the queue of answers.
                 (requests,) = (
                     argument for argument in arguments if type(argument) is type(answers) and argument is not answers
                 )

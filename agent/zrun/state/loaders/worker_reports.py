@@ -90,6 +90,8 @@ def _deliver(address: int, report: Report) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Envelope:
+    """Is sent in the place of a batch's number. Unpickling it delivers the report, and gives that number."""
+
     address: int
     report: Report
 
@@ -108,7 +110,7 @@ def serve(setup: Setup, loop: Callable[..., None], arguments: list[Any]) -> None
 
 
 class _Queue:
-    """A queue with some other methods."""
+    """A proxy for a queue, in which the given methods replace the queue's own."""
 
     def __init__(self, queue: Any, **methods: Callable[..., Any]) -> None:
         self._queue = queue
@@ -191,15 +193,16 @@ class _ReportingWorker:
                 self._dropped_error = batch
             return
         if isinstance(number, int):
-            # torch raises an error of worker_init_fn only for the first request, and fails obscurely afterwards.
+            # torch raises an error of worker_init_fn only for the first request, and UnboundLocalError afterwards.
+            # If the first answer was dropped, send its error now.
             if raised and self._dropped_error is not None and batch.exc_type is UnboundLocalError:
                 batch = self._dropped_error
             self._dropped_error = None
 
         changed = self._attempt(self._changes) or {}
         busy_s = time.monotonic() - self._asked_at
-        of_data = (busy_s, self._stream_state, self._changed_counters)
-        report = Report(self._info.id, number, self._initial, changed, self._problem, *of_data)
+        dataset_fields = (busy_s, self._stream_state, self._changed_counters)
+        report = Report(self._info.id, number, self._initial, changed, self._problem, *dataset_fields)
 
         self._stream_state = None
         self._changed_counters = []
@@ -207,6 +210,7 @@ class _ReportingWorker:
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
     def _attempt(self, action: Callable[[], Any]) -> Any:
+        """Return the result of `action`. After any error, note the problem and return None from then on."""
         if self._failed:
             return None
         try:
@@ -239,7 +243,8 @@ class _ReportingWorker:
     def _changes(self) -> States:
         assert self._data is not None
         self._answered += 1
-        if self._answered.bit_count() == 1:  # loading a batch may create a generator, and a search is slow
+        # Loading a batch may create a generator. A search is slow, so it runs only after answers 1, 2, 4, ...
+        if self._answered.bit_count() == 1:
             self._search()
             self._changed_counters = self._data.changed_counters()
 

@@ -31,11 +31,11 @@ _Key = tuple[int, str]
 Changes = dict[_Key, Any]
 
 _first_seen: Final[dict[int, tuple[dict[_Key, Any], Changes]]] = {}
-"""The signatures and the small values of each dataset by its id, because it may get a new DataLoader in each epoch."""
+"""Each dataset's first signatures and small values, by its id. A dataset may get a new DataLoader in each epoch."""
 
 
 def nested_datasets(dataset: Any) -> list[Any]:
-    """Return the dataset and those that it wraps. The inside of a wrapped stream with a state is its own affair."""
+    """Return the dataset and those that it wraps, except for wrapped streams that have their own state_dict()."""
     datasets = [dataset]
     for owner in datasets:
         for value in attributes_of(owner).values():
@@ -116,6 +116,7 @@ class DatasetAttributes:
             if (number, name) in self._initial:
                 self._set(number, name, deepcopy(self._initial[number, name]))
             elif hasattr(type(self._datasets[number]), name):
+                # The attribute began as a default of the class. Removing it from the instance uncovers that again.
                 getattr(self._datasets[number], "__dict__", {}).pop(name, None)
         self.update(packed)
 
@@ -125,6 +126,7 @@ class DatasetAttributes:
             for number, name, value in packing.unpack(packed):
                 if number < len(self._datasets):
                     self._set(number, name, value)
+            # Called to update `_changed` and `missing`.
             self.changes()
 
     def names_in(self, packed: str) -> list[str]:
@@ -152,7 +154,7 @@ def pack(changes: Mapping[_Key, Any] | None) -> str | None:
 def _is_restorable(value: Any) -> bool:
     """Return whether a changed value may be restored.
 
-    True may not: a flag such as `is_open` may stand for something that the restarted process has not done.
+    The value True is never restored: a flag such as `is_open` may stand for work that the new process has not done.
     """
     if value is True:
         return False

@@ -28,7 +28,7 @@ from zrun.watch.objects.global_states import preserve_states
 
 DATASET_MIB: Final = 8
 LOADER_MIB: Final = 64
-"""The largest states. That of a loader includes those of all its workers."""
+"""The size limits for the state of a dataset and of a loader. A loader's state includes those of all its workers."""
 _ABSENT: Final = object()
 
 
@@ -41,7 +41,10 @@ class TakenState(NamedTuple):
 
 
 def find_owner(dataset: Any) -> Any:
-    """Return the object that has a stream's state, or None. Accelerate's shard holds no samples between batches."""
+    """Return the object that has a stream's state, or None.
+
+    Accelerate's IterableDatasetShard holds no samples between batches, so the state of the stream inside it is enough.
+    """
     kind = type(dataset)
     if (kind.__module__, kind.__name__) == ("accelerate.data_loader", "IterableDatasetShard"):
         dataset = dataset.dataset
@@ -86,6 +89,7 @@ class StreamState:
         self._baseline = self._attributes()
         self._changed_by_reads: set[tuple[str, str]] = set()
         self._before_load: dict[tuple[str, str], Any] = {}
+        """The earlier value of each attribute that the load has set. Keys are (stream's path, attribute's name)."""
 
     def _attributes(self) -> dict[tuple[str, str], Any]:
         """Return the scalars, and a stand-in for each other value, which must not be kept alive."""
@@ -150,7 +154,7 @@ class StreamState:
 
 
 class _NoCollectives(TorchDispatchMode):
-    """Each process takes its states when it can afford them, so a collective would wait for ever."""
+    """Makes collectives raise. The ranks call state_dict() at different times, so a collective in it would hang."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

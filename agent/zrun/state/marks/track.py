@@ -92,6 +92,7 @@ class Track:
             self.state_changes = True
 
         self._marks.append(mark)
+        # Drop the oldest mark once the next one serves even the earliest position that a save may ask for.
         oldest_target = self.position - self._look_back
         while len(self._marks) > 1 and self._marks[1].position + self._checked <= oldest_target:
             self._marks.popleft()
@@ -124,5 +125,6 @@ class Track:
             "first_digests": list(self.first_digests),
             "origin": None if self.origin is None else asdict(self.origin),
             "mark": None if mark is None else asdict(mark),
+            # The index is negative: these are the digests since the mark, as far as they are still kept.
             "digests": [] if mark is None else list(self._digests)[mark.position - self.position :],
         }

@@ -127,8 +127,10 @@ class MemoryCadence:
         self._nodes = nodes
 
         self._costs: deque[float] = deque(maxlen=_RECENT)
+        # Two steps: that of the next periodic try, and the first at which a checkpoint may bring a snapshot forward.
         self.next_at = self._earliest = max(1, resumed)
         self._delay = 1
+        """By how many steps the next postponement puts a snapshot off."""
         self._failures = 0
 
         self._began_s: float | None = None
@@ -137,7 +139,7 @@ class MemoryCadence:
         """The training time of the newest snapshot."""
         self._taken_step: int | None = None
         self._gap_s = math.inf
-        """The time between the newest two."""
+        """The time between the two newest snapshots."""
 
         self._uncharged_s: float | None = None
         """The time spent on snapshots that are not charged, such as the first. None until the first is complete."""
@@ -212,11 +214,13 @@ class MemoryCadence:
     def _wait_s(self, measured: Measurements, occasion: Occasion) -> float:
         """Return the training time until the account allows a snapshot."""
         if occasion is not Occasion.PERIODIC:
+            # Such an occasion may overdraw the account by its value.
             return self._time_until(-occasion.value, measured)
         if measured.earlier_s >= _OPENING_S and measured.trained_s < _LATER_WAIT_S:
             return _LATER_WAIT_S - measured.trained_s
         if self._follows_costly_first:
             return self._taken_s + _SECOND_WAIT_S - measured.trained_s
+        # Until the usual cost is known, it is enough to be out of debt. Afterwards the balance must cover that cost.
         if measured.cost_s is None or not self._has_charged:
             return self._time_until(0.0, measured)
         return self._time_until(min([*self._costs, measured.cost_s]), measured)
@@ -235,10 +239,12 @@ class MemoryCadence:
         self._taken_s = measured.trained_s
         self._has_charged = self._uncharged_s is not None
         if self._has_charged and measured.slot is SlotState.PINNING:
+            # A copy into a slot that is not pinned yet is unusually slow, so it is not charged.
             self._uncharged_from_s = measured.spent_s
 
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
+            # The next multiple of the interval.
             self.next_at = step + int(self._every) - step % int(self._every)
         if step == self._resumed:
             return  # no step has been timed yet
@@ -252,7 +258,7 @@ class MemoryCadence:
 
     def _interval(self, step: int, measured: Measurements) -> int:
         """Return the number of steps until the next snapshot under `auto`."""
-        done = step - self._resumed
+        steps_done = step - self._resumed
         step_s = measured.step_s
         if measured.torn:
             self._costs.clear()
@@ -267,12 +273,14 @@ class MemoryCadence:
 
         self._costs.append(measured.cost_s)
         cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
-        early = max(done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
+        early_interval = max(steps_done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
         # At most doubling, so that a slow early snapshot is soon measured again.
-        steps = round(min(cost_s / _BUDGET / step_s, early, done, _LONGEST))
-        if measured.overlapped_s:  # the second step is the baseline for the cost
-            steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), done))
-        wait_s = self._time_until(2 * cost_s, measured)  # this one is not charged yet
+        steps = round(min(cost_s / _BUDGET / step_s, early_interval, steps_done, _LONGEST))
+        # An overlapped snapshot's cost is measured by comparing the two steps after it, so both must pass first.
+        if measured.overlapped_s:
+            steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), steps_done))
+        # The balance must cover two snapshots: the one just taken, which is not charged yet, and the next.
+        wait_s = self._time_until(2 * cost_s, measured)
         return max(steps, self._steps_in(wait_s, step, measured))
 
     def _steps_in(self, seconds: float, step: int, measured: Measurements) -> int:

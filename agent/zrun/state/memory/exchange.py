@@ -106,7 +106,7 @@ class SnapshotExchange:
         `device_s` is the cost of an overlapped snapshot, as measured on the device. `last_step` is 0 if unknown.
         """
         started = time.perf_counter()
-        busy = snapshots.sealing
+        is_sealing = snapshots.sealing
         previous = snapshots.pending
         lent_newer, lent_older = snapshots.lent()
         if step > self._last_step:
@@ -114,14 +114,17 @@ class SnapshotExchange:
 
         uncharged = previous if previous is not self._charged else None
         spent_s = self._paused_s
-        if uncharged is not None:  # a longer delay than the copy itself has another cause, such as an evaluation
+        if uncharged is not None:
+            # The device's delay counts only up to the duration of the copy. Any more has another cause, such as an
+            # evaluation. `contended_s` is the time for which sealing has competed for a core.
             spent_s = max(spent_s, min(device_s, spent_s + uncharged.overlapped_s)) + uncharged.contended_s
         setup_s = uncharged.setup_s if uncharged is not None else 0.0
 
+        # The ranks take the maximum of each value. So a flag in `worst` is set if it is set on any rank.
         own = {
             "lent_newer": lent_newer,
             "lent_older": lent_older,
-            "not_ready": accumulating or busy,
+            "not_ready": accumulating or is_sealing,
             "unsealed": previous is None or not previous.sealed,
             "step_s": self._step_s,
             "trained_s": started - self._began,

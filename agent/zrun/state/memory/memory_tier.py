@@ -159,6 +159,7 @@ class MemoryTier:
         self._has_answered = False
 
         context.pollers.extend((self._watch_for_fault, self._watch_budget))
+        # Tell the agent that after a fault, it should wait for this rank's answer (see `_answer_agent`).
         context.note(RankEventKind.HOLDS)
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
@@ -199,12 +200,13 @@ class MemoryTier:
 
         No save may be in flight.
         """
-        self._snapshots.lent()  # notices that the previous save has ended
+        self._snapshots.lent()  # called for its effect: it takes back the slot of a save that has ended
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
             self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
         self._overlap.cancel_timing()
         if self._captured is None or not self._lends:
             return self._captured, None
+        # The slot stays lent as long as the function returns True, that is while the save is running.
         return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
 
     def before_step(self) -> None:
@@ -284,9 +286,10 @@ class MemoryTier:
         """Exchange measurements with the other ranks, and take the snapshot unless there is a reason to wait."""
         snapshots = self._snapshots
         step = progress.step
-        in_use = devices.accelerators(self._train_state.parameters().values())
-        self._exchange.await_devices(in_use)
-        self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
+        accelerators = devices.accelerators(self._train_state.parameters().values())
+        self._exchange.await_devices(accelerators)
+        self._device = next((device for device in accelerators if devices.has_streams(device.type)), None)
+        # A periodic snapshot under `auto` can come a step later. Any other waits until the previous one is sealed.
         if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 snapshots.wait()
@@ -303,6 +306,7 @@ class MemoryTier:
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
             slot=self._preparation.state,
         )
+        # `pending` is the previous snapshot. It is torn if a tensor changed while it was copied during a step.
         if snapshots.pending is not None and snapshots.pending.torn:
             self._overlap.give_up(snapshots.pending.error)
         elif snapshots.pending is not None and snapshots.pending.error:
@@ -345,6 +349,7 @@ class MemoryTier:
         self._cadence.postponed(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
+            # Go on lending only if there is no memory for a save's own copy.
             self._lends &= measured.node_bytes > staging_limit()
             if self._checkpoints.consensus.rank == 0:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
@@ -359,6 +364,7 @@ class MemoryTier:
         try:
             state = self._captured = checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
+            # Schedule the next try as after a snapshot, so that the failure does not recur at every step.
             cadence.taken(progress.step, measured)
             if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))

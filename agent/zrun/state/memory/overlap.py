@@ -45,6 +45,7 @@ class SnapshotOverlap:
         self._stream: SideStream | None = None
         self._patches: Patches | None = None
         self._step_end: Any = None
+        """The device's event at the end of the last step, if one was recorded."""
         self._step_events: list[Any] = []
         """The ends of a snapshot's step and of the next two."""
         self._costs_s: deque[float] = deque(maxlen=_SAMPLES)
@@ -62,6 +63,7 @@ class SnapshotOverlap:
             return None
         parameters = self._train_state.parameters()
         prefixes = tuple(f"{optimizer}/" for optimizer in self._train_state.optimizers)
+        # The function says, by a tensor's name, whether it may be copied during the next step.
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
@@ -92,11 +94,14 @@ class SnapshotOverlap:
 
     def cost_s(self) -> float:
         """Return the typical delay of the step after a snapshot. Call once the device is idle."""
-        marks = self._step_events
+        step_ends = self._step_events
         self._step_events = []
-        if len(marks) == _TIMED_EVENTS and None not in marks:
+        if len(step_ends) == _TIMED_EVENTS and None not in step_ends:
             with self._guard:
-                self._costs_s.append((marks[0].elapsed_time(marks[1]) - marks[1].elapsed_time(marks[2])) / 1000)
+                # The first step's duration minus the second's. Events measure milliseconds.
+                self._costs_s.append(
+                    (step_ends[0].elapsed_time(step_ends[1]) - step_ends[1].elapsed_time(step_ends[2])) / 1000
+                )
         return median(self._costs_s) if self._costs_s and self._stream is not None else 0.0
 
     def give_up(self, reason: str) -> None:

@@ -45,7 +45,7 @@ class SlotPreparation:
         return self._state
 
     def start(self, slot: Slot, pin_for: torch.device | None = None) -> None:
-        """Begin to work on a mapped slot, unless nothing is left to do."""
+        """Begin to allocate a mapped slot, and to pin it if a device is given, unless nothing is left to do."""
         self.stop()
         if slot.is_allocated and (pin_for is None or not slot.can_pin):
             return
@@ -85,7 +85,7 @@ class SlotPreparation:
             try:
                 slot.allocate_piece()
             except CheckpointError:
-                return  # if the memory is still short at the snapshot, that reports it
+                return  # the snapshot tries again, and reports it if memory is still short
 
         self._state = SlotState.PINNING
         while pins and slot.can_pin:
@@ -93,4 +93,5 @@ class SlotPreparation:
                 return
             began_at = time.monotonic()
             size = slot.pin_piece()
+            # Pinning holds a lock of the driver, so the node's ranks together keep to a fixed rate.
             self._next_pin_at = began_at + time_to_pin(size * self._node_ranks)

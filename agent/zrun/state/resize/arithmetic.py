@@ -33,7 +33,7 @@ _MOST_ROUNDING: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """How a training divides its data. States store the fields."""
+    """How a training divides its data. The fields are stored in checkpoints."""
 
     ranks: int
     batch: int
@@ -61,7 +61,7 @@ class Batching:
 
 @dataclass(frozen=True, slots=True)
 class SamplePosition:
-    """A training between two steps. States store the fields."""
+    """Where a training is between two steps. The fields are stored in checkpoints."""
 
     batching: Batching
     limit: int | None = None
@@ -101,6 +101,7 @@ def carry_over(saved: SamplePosition, batching: Batching, limit: int | None) -> 
     if not batching.has_size_of(saved.batching):
         batches, offset = _find_batch(saved, batching)
         position = replace(position, batches=batches, offset=offset)
+        # The script's end is set by epochs or by samples, so it plans its steps for the new size.
         if limit is None or limit_follows_size(saved, batching, limit):
             return replace(position, shift=saved.step - _find_planned_step(saved, position))
     elif batching != saved.batching:  # other data
@@ -122,11 +123,13 @@ def _find_batch(saved: SamplePosition, new: Batching) -> tuple[int, int]:
         return new.length, 0
 
     if old.length and new.length and not has_same_order(old, new):
+        # Samples cannot be matched between two orders. Keep the same share of the epoch, rounded down to a step.
         batches = saved.batches * new.length // old.length
         return batches - batches % new.accumulation, 0
 
     steps, repeated = divmod(saved.samples, new.global_batch)
     if new.length is not None:
+        # At least one step of the epoch must remain.
         most_steps = max(0, new.steps_for(new.length) - 1)
         offset = new.global_batch - repeated
         if offset <= new.padding and steps < most_steps:
@@ -145,9 +148,11 @@ def limit_follows_size(saved: SamplePosition, new: Batching, limit: int) -> bool
     epochs = saved.epoch + 1
     if old.length and new.length:
         epochs = math.ceil(saved.limit / old.steps_for(old.length))
+        # Both limits are exactly the same number of whole epochs.
         if (saved.limit, limit) == (epochs * old.steps_for(old.length), epochs * new.steps_for(new.length)):
             return True
 
+    # Each epoch may be rounded by one global batch.
     tolerance = max(epochs * max(old.global_batch, new.global_batch), _LEAST_ROUNDING * old_samples)
     tolerance = min(tolerance, _MOST_ROUNDING * old_samples)
     return abs(limit * new.global_batch - old_samples) <= tolerance

@@ -56,11 +56,13 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
 
     # Accelerate wraps nothing on one rank, so a sampler's saved state is in another place than on several.
     needs_no_state = type(sampler) is SequentialSampler or type(sampler).__module__ == "accelerate.data_loader"
-    is_whole = replicas == 1 and (needs_no_state or isinstance(base.dataset, IterableDataset))
-    if dealer is None and type(sampler) is not DistributedSampler and not is_whole:
+    reads_shared_order = replicas == 1 and (needs_no_state or isinstance(base.dataset, IterableDataset))
+    if dealer is None and type(sampler) is not DistributedSampler and not reads_shared_order:
+        # zrun does not know who splits the data, so the name must differ on another number of ranks.
         order += f" on each of {replicas} ranks"
 
     padding = 0
+    # The padding is at the epoch's end, so it counts only if the training reads the loader up to there.
     if length is not None and length == length_of(loader) and is_on(_FEATURE) and not batch_sampler.drop_last:
         if dealer is None and type(sampler) is DistributedSampler:
             padding = max(0, sampler.total_size - (length_of(sampler.dataset) or 0))
@@ -78,6 +80,7 @@ def needs_same_ranks(loader: Any) -> bool:
         return False
 
     dealer = _find_accelerate_dealer(loader)
+    # Without a dealer, the script splits the stream. With several workers, the order depends on the batch size.
     return dealer is None or (dealer is base.dataset and base.num_workers > 1)
 
 
@@ -141,6 +144,7 @@ def rotate(loader: Any, offset: int) -> Patches | None:
     def rotate_shares(original: Callable[[Any], Iterator[Any]], instance: Any) -> Iterator[Any]:
         if instance is not batch_sampler.sampler:
             return original(instance)
+        # A copy of the sampler for a single rank yields the whole order, without padding.
         whole = copy.copy(instance)
         vars(whole).update(num_replicas=1, rank=0, num_samples=len(whole.dataset), total_size=len(whole.dataset))
         order = list(original(whole))

@@ -48,6 +48,7 @@ class Resizer:
         self._guard = Guard("the move of the learning rate schedule", rank.warn)
         self._schedules: list[Schedule] = []
         self._leads: list[Any] = []
+        """For each schedule, the fields of its Lead as a list, or None."""
         self._fields: dict[str, Any] = {}
         """The "batching", "limit" and "shift" for `record`. It is empty before `plan`."""
         self._rotation: Patches | None = None
@@ -88,6 +89,7 @@ class Resizer:
         """Adapt the order and the schedules. `planned_steps` is the training's length as the script computes it."""
         protection = training_of(self._rank).protection
         protection.has_split_stream = any(map(dealing.needs_same_ranks, loaders))
+        # Have the changed report sent.
         protection.is_due = True
         if self.saved is None:
             return
@@ -98,6 +100,7 @@ class Resizer:
             schedule.lead = None if lead is None else Lead(*lead)
 
         if self.is_resized:
+            # Repeated steps now get other batches, so the check of the resume must not expect the recorded ones.
             verifier_of(self._rank).expect_other_steps()
             self._report(self.saved)
             for schedule in self._schedules:
@@ -113,12 +116,13 @@ class Resizer:
         if counts_epochs or not saved.planned_step:
             return
 
-        pace = schedule.count / saved.planned_step  # below 1 if the script accumulates by itself
-        target = round(pace * self.position.planned_step)
-        # Epochs give no last step to a script that leaves them early, or that has several optimizers.
+        counts_per_step = schedule.count / saved.planned_step  # below 1 if the script accumulates by itself
+        target = round(counts_per_step * self.position.planned_step)
+        # The last step is known from `max_steps`, or if the steps so far match the position in the data. They do not
+        # if the script leaves its epochs early, or has several optimizers.
         end = None
         if planned_steps is not None and (saved.limit is not None or saved.step_in_data == saved.planned_step):
-            end = round(pace * planned_steps)
+            end = round(counts_per_step * planned_steps)
         if not self._guard.wrap(schedule.move)(target, end):
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,

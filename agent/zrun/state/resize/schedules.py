@@ -24,7 +24,7 @@ from zrun.state.resize.arithmetic import Lead, find_rate
 
 _ROUNDING_STEPS: Final = 2
 _RATE_TOLERANCE: Final = 0.05
-"""For a peak that falls between two steps of the new schedule."""
+"""By what share the rate may differ if no point has it exactly, as when a peak falls between two new steps."""
 
 
 def find_schedules(schedulers: Iterable[Any]) -> list["Schedule"]:
@@ -65,6 +65,7 @@ class Schedule:
 
         counts = _counts_to_search(old_point, target, end)
         rates = _collect(map(rate_at, counts))
+        # This point is an index into `rates`, until `counts.start` is added below.
         point = _find_point(rates, saved_rates[group], target - counts.start)
         if point is None:
             scheduler.last_epoch = target
@@ -72,9 +73,11 @@ class Schedule:
             return False
 
         point += counts.start
-        # Most schedules have a warm-up of fixed length, so only a later part shows that the whole is fixed.
+        # If the old point still has the saved rate, the schedule does not depend on the size. A rising rate does not
+        # show that, because most warm-ups have a fixed length anyway.
         is_fixed = math.isclose(point, old_point) and rate_at(point + 1) <= rate_at(point)
         if is_fixed or (end is not None and max(point, target) >= end):
+            # Without an end, the lead stays constant.
             end = None
         scheduler.last_epoch = target
         self.lead = None if point == target else Lead(point - target, target, end)
@@ -103,6 +106,7 @@ class SteppedSchedule(Schedule):
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about steps without the optimizer's
+                # A scheduler that was built at a later count than 0 cannot be rewound.
                 is_moved = not self._built_count and self._step_to_rate(target, end, saved_state, saved_groups)
         finally:
             self._write_groups(saved_groups)
@@ -173,6 +177,7 @@ class SteppedSchedule(Schedule):
 
 
 def _counts_to_search(old_point: float, target: int, end: int | None) -> range:
+    """Return the counts at which the new schedule may have the saved rate, with a margin for rounding."""
     points = [old_point, target]
     if end is not None and 2 * target > end:  # a final decay of fixed length has as many steps left as before
         points.append(max(end / 2, end - (end - target) * old_point / target))
@@ -182,7 +187,7 @@ def _counts_to_search(old_point: float, target: int, end: int | None) -> range:
 
 
 def _collect(rates: Iterable[float]) -> list[float]:
-    """Stop at the schedule's end, beyond which it may raise, or give a complex number."""
+    """List the rates up to the first error. Beyond its end, a schedule may raise or give a complex number."""
     collected = []
     try:
         for rate in rates:

@@ -96,8 +96,11 @@ class Cache:
         self._saver = saver
         self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
         settings = context.settings
-        usual = Path(env.get(env.RUN_DIR), "checkpoints")
-        self._enabled = self._directory == usual and not _sets_retention(settings) and settings.rollback_step is None
+        default_directory = Path(env.get(env.RUN_DIR), "checkpoints")
+        self._enabled = (
+            self._directory == default_directory and not _sets_retention(settings) and settings.rollback_step is None
+        )
+        """Whether the checkpoints are a cache. Otherwise they are the user's, and none is deleted here."""
         self._guard = Guard.calling(self._warn_of_error)
         self._tracker = hooks.current()
         self._has_room = True
@@ -108,7 +111,8 @@ class Cache:
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
         self._full = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
         """The ledger's entry for the full disk, until there is room again."""
-        self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
+        self._awaits_first = settings.fresh
+        """The job was started with --fresh, and zrun has not written a checkpoint since."""
 
     @property
     def was_deleted(self) -> bool:
@@ -136,8 +140,8 @@ class Cache:
         # eased, and only for its own size. So after a quota, only a new launch tries large checkpoints again.
         size = self._needed * self._copies
         was_quota = self._full.get("free", 0) > size
-        is_later = self._full["attempt"] < self._context.attempt
-        is_new_launch = is_later and not env.get(env.RESTART_CAUSE).startswith("incident")
+        is_later_attempt = self._full["attempt"] < self._context.attempt
+        is_new_launch = is_later_attempt and not env.get(env.RESTART_CAUSE).startswith("incident")
         if was_quota and size > failed_writes.PROBE_BYTES and not is_new_launch:
             return
         if failed_writes.lacks_space(Path(str(self._directory)), min(size, failed_writes.PROBE_BYTES)):
@@ -149,6 +153,7 @@ class Cache:
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
+        # Register the cache as space that can be freed: `_give_way` is called if the script's write finds none.
         room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
@@ -209,7 +214,7 @@ class Cache:
             return
 
         self._awaits_first = False
-        # Pruning spares the one that this attempt has resumed from.
+        # The save's own pruning spares the checkpoint that this attempt has resumed from. The cache does not need it.
         self._delete(Successor(saved.step), _superseded)
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():
@@ -228,7 +233,8 @@ class Cache:
             return
 
         disposable: list[int] = []
-        if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
+        # After a loss of NaN or infinity, the user may need the checkpoint. None means that no loss is known.
+        if recorder_of(self._context).finite_loss() is not False:
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
                     self._delete(self._last_save())
@@ -279,6 +285,7 @@ class Cache:
                 assert checkpoint.manifest is not None
                 # Report it first: a rank that is failing may be ended during a long deletion.
                 self._context.note(RankEventKind.PRUNED, pruned=[checkpoint.step])
+                # `remove` returns whether it has removed the checkpoint.
                 size += checkpoint.manifest.bytes * pruning.remove(self._directory, checkpoint.path)
             pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
         if size:
@@ -308,6 +315,7 @@ class Cache:
 
 
 def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    """Return the checkpoints that go if only the newest is kept, and no step is protected."""
     return [fate.found for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
 
 

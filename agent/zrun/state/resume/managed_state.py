@@ -117,7 +117,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._saved: Saved | None = None
         """The accepted state, which `start` restores. None if the training does not resume from zrun's state."""
         self._reason = NEWEST
-        """Why that is preferred to the framework's checkpoint."""
+        """Why the accepted state is preferred to the framework's checkpoint."""
         self._offered_step = 0
         self._unclaimed_step: int | None = None
         """The job's step at the start, while a newer state that was passed over is still valid."""
@@ -192,8 +192,8 @@ class ManagedTraining(Saver, DiskPolicy):
         sequence = self._sequence
         is_leader = self._context.rank == 0
         ranks = sequence.open()
-        values = sequence.newest.run_state if sequence.newest is not None else {}
-        owner = values.get("training")
+        run_state = sequence.newest.run_state if sequence.newest is not None else {}
+        owner = run_state.get("training")
         if is_leader and owner == self._checkpoints.id and sequence.settings.rollback_step is not None:
             self._checkpoints.roll_back()
 
@@ -205,8 +205,8 @@ class ManagedTraining(Saver, DiskPolicy):
 
         self._match = TrainingMatch(match)
         if owner == self.id and self._match is TrainingMatch.CONTINUES:
-            self._offered_step = values["step"]
-            return Candidate(_STATE, values["step"], Origin.STATE, values["attempt"])
+            self._offered_step = run_state["step"]
+            return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
         if self._match is TrainingMatch.REPEATS:
             self._stage = _ManagedStage.OFF
         elif self._match is TrainingMatch.PRECEDES:
@@ -214,7 +214,7 @@ class ManagedTraining(Saver, DiskPolicy):
         elif is_leader and self._match is TrainingMatch.ABANDONS:
             self._context.report_risk(
                 NOT_RESUMED,
-                f"a restart began a training that does not match the one that zrun saved at step {values['step']}",
+                f"a restart began a training that does not match the one that zrun saved at step {run_state['step']}",
                 "Keep the model and the learning rate the same in every attempt, and give each training of a script "
                 "its own output directory.",
             )
@@ -263,7 +263,9 @@ class ManagedTraining(Saver, DiskPolicy):
         sequence = self._sequence
         sequence.cache.training_begins(state, sequence.settings.keep_last)
         verifier = verifier_of(self._context)
+        # The verifier records the steps after each capture, so that a resume from it can be compared with them.
         state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
+        # With None, no snapshot is taken of a restored step.
         self._saver.start_snapshots(None)
         self._saver.policy = self
         self._saver.after_snapshot = self._snapshot_frameworks_save
@@ -290,6 +292,7 @@ class ManagedTraining(Saver, DiskPolicy):
             strategy = strategy_of(parts.model, parts.optimizers)
             self._attribute_state = parts.attribute_state
             if self._saved is None:
+                # A trial, which sets `unsavable_reason` if an attribute cannot be saved.
                 parts.attribute_state.state_dict()
                 problem = parts.attribute_state.unsavable_reason
         except Exception as error:
@@ -315,7 +318,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._checkpoints.optimizers_built({} if done else settings.of_groups(state.param_groups()), restored=False)
         self._move_to(done, done)
 
-        # If the framework's older checkpoint leads to no step either, the next resume must still find zrun's state.
+        # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
         is_trial = self._offered_step > done
         if is_trial:
             self._unclaimed_step = self._sequence.step
@@ -334,6 +337,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
             self._checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
+            # The state must be this training's. No total of steps is given, and the rank serves as the data rank.
             restored = self._saver.restore({"training": self.id}, None, strategy, context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
@@ -406,6 +410,7 @@ class ManagedTraining(Saver, DiskPolicy):
         """Report a training that begins at step 0, although zrun had saved more of it."""
         context = self._context
         starts_over = self.active and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
+        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache.
         had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
         if starts_over and had_state:
             context.report_risk(

@@ -71,7 +71,8 @@ class SealedCheckpoints(Saver):
         distributed = dist.is_available() and dist.is_initialized()
         self.rank = dist.get_rank() if distributed else 0
         self.world_size = dist.get_world_size() if distributed else 1
-        self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed ManagedTraining
+        # A `lasting` connection stays open when an error in zrun's own saving disconnects the ranks.
+        self.consensus = Consensus(self.rank, self.world_size, lasting=True)
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
         script_kinds_of(self.context).add(Script.SEALED)
@@ -99,22 +100,25 @@ class SealedCheckpoints(Saver):
         """
         verifier_of(self.context).use_model(None)  # forget the script's previous training
         job = env.get(env.JOB)
-        asked = requested.candidates if requested is not None else []
+        requested_candidates = requested.candidates if requested is not None else []
         own_candidates = own.candidates if job else []
         lists = [
-            [[str(candidate.path), candidate.step] for candidate in listing] for listing in (own_candidates, asked)
+            [[str(candidate.path), candidate.step] for candidate in listing]
+            for listing in (own_candidates, requested_candidates)
         ]
-        own_pairs, asked_pairs = self.consensus.broadcast_from_rank_zero(lists)
-        listed = {Path(path): step for path, step in own_pairs}
-        request = {Path(path): step for path, step in asked_pairs}
+        own_pairs, requested_pairs = self.consensus.broadcast_from_rank_zero(lists)
+        own_steps = {Path(path): step for path, step in own_pairs}
+        requested_steps = {Path(path): step for path, step in requested_pairs}
 
-        foreign = {path for paths in self.consensus.gather(_foreign(listed, job)) for path in paths}
+        foreign = {path for paths in self.consensus.gather(_foreign(own_steps, job)) for path in paths}
         candidates = [
-            Candidate(path, step, Origin.JOB if path in listed and str(path) not in foreign else Origin.OTHER)
-            for path, step in (listed | request).items()
+            Candidate(path, step, Origin.JOB if path in own_steps and str(path) not in foreign else Origin.OTHER)
+            for path, step in (own_steps | requested_steps).items()
         ]
 
-        chosen = chooser.select(candidates, list(request), functools.partial(self._inspect, find_defect, reader=reader))
+        chosen = chooser.select(
+            candidates, list(requested_steps), functools.partial(self._inspect, find_defect, reader=reader)
+        )
         if chosen.path is None and chosen.skipped:
             source = requested or own
             defects = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
@@ -129,6 +133,7 @@ class SealedCheckpoints(Saver):
         return chosen
 
     def _inspect(self, find_defect: DefectCheck, candidate: Candidate, *, reader: bool) -> Candidate:
+        """Return the candidate with its seal, and with the defects that any rank has found. Collective."""
         sealed = None
 
         def check(path: Path) -> str | None:
@@ -151,6 +156,7 @@ class SealedCheckpoints(Saver):
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
         for index, order in enumerate(self._bucket_orders):
+            # `resume` restores the saved layout. Both calls return a warning if they have one.
             for text in (
                 order.obstacle(),
                 order.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
@@ -171,15 +177,18 @@ class SealedCheckpoints(Saver):
         """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
         # After a resume on more ranks, the added ones share the files of the earlier ones.
-        rank = self.rank % len(digests) if digests else 0
-        if chosen.path is None or not digests or digests[rank] is None:
+        saving_rank = self.rank % len(digests) if digests else 0
+        if chosen.path is None or not digests or digests[saving_rank] is None:
             with self._guard:
                 self._models = models()
             return
 
+        # There is state to restore, so the guard must not turn an error into a warning.
         self._models = models()
         try:
-            saved = reads.insist(chosen.path, functools.partial(rank_files.read, chosen.path, rank, digests[rank]))
+            saved = reads.insist(
+                chosen.path, functools.partial(rank_files.read, chosen.path, saving_rank, digests[saving_rank])
+            )
         except UnreadableError:
             raise
         except (OSError, CheckpointError) as error:
@@ -246,6 +255,7 @@ class SealedCheckpoints(Saver):
 
     def save_requested(self) -> None:
         if self.rank == 0:
+            # Called for its effect: it notes whether the request is from the user or from the supervisor.
             extra_saves_of(self.context).take_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the framework has saved by now
@@ -291,6 +301,7 @@ class SealedCheckpoints(Saver):
             sealed = None
             if writer and not any(failures):
                 try:
+                    # `close` computes the checksums and writes the seal.
                     sealed = seal.close(
                         checkpoint,
                         job=env.get(env.JOB) or "local",

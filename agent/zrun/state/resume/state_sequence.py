@@ -51,7 +51,7 @@ class StateSequence:
         self.values: dict[str, Any] = {}
         """What a state holds besides tensors: its training's id, the attempt, and the framework's step and position."""
         self.newest: Progress | None = None
-        """What earlier attempts have left, until a training of this one takes over."""
+        """The progress in the newest state of earlier attempts, until a training of this attempt takes over."""
         self.use = Use.FREE
         self._context = context
         self._ranks: Consensus | None = None
@@ -62,7 +62,9 @@ class StateSequence:
         if self._ranks is None:
             self._ranks = Consensus(context.rank, context.world_size)
             if (tracker := hooks.current()) is not None:
+                # zrun's own checkpoints must not be mistaken for saves of the script.
                 tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
+            # The state is empty until a training attaches its own.
             self.saver.open(TrainState(), context.rank, context.world_size, self.settings)
             self.cache.connect()
             newest = self.saver.checkpoints.preview() if context.attempt > 1 else None
@@ -79,10 +81,12 @@ class StateSequence:
             return
         rank = self._context.rank
         world_size = self._context.world_size
+        # The `lasting` connection survives an error. `tree` has the other connections among the ranks.
         if not Consensus(rank, world_size, lasting=True).on_any_rank(tree.has_disconnected()):
             return
         tree.reconnect()
         self._ranks = Consensus(rank, world_size)
+        # The first `open` has carried out any rollback, which must not be repeated.
         self.saver.open(TrainState(), rank, world_size, replace(self.settings, rollback_step=None))
         self.cache.connect()
         if self._ranks.on_any_rank(self.newest is None):
@@ -98,6 +102,7 @@ class StateSequence:
         return Progress(self.step, run_state=dict(self.values))
 
     def cursor_later(self) -> Callable[[], DataCursor]:
+        """Return a function that builds an empty cursor: a framework's data position is saved elsewhere."""
         return DataCursor
 
     def completed_epochs(self) -> int:

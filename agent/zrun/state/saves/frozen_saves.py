@@ -23,8 +23,9 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _LEAST_BYTES: Final = 1 << 20
+"""A cache omits nothing if fewer bytes than this are frozen."""
 _LEAST_BYTES_IF_OWNED: Final = 1 << 30
-"""With fewer frozen bytes than these, every checkpoint is complete."""
+"""The same limit for checkpoints that belong to the user."""
 _SLOW_BYTES_PER_S: Final = 100e6
 """What a network file system can be relied on to write."""
 
@@ -61,7 +62,11 @@ class FrozenSaves:
         self._checkpoints.track_frozen(train_state, least, may_store=may_store)
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
-        """See `FrozenTensors.begin`."""
+        """Start comparing the frozen tensors with the base model's files.
+
+        `restored` says that zrun has loaded a state since `set_up`. `from_scratch` says that nothing was loaded before
+        `set_up` that a restarted script would not load.
+        """
         if (frozen := self._checkpoints.frozen) is not None:
             frozen.begin(restored=restored, from_scratch=from_scratch)
 

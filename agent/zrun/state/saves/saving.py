@@ -57,9 +57,9 @@ _VOTE_LATE: Final = 2
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
 _AWAITED_BYTES: Final = 32 << 20
-"""The first step waits for an initial checkpoint of up to this size per rank, which takes no time worth saving."""
+"""The first step waits for an initial checkpoint of up to this size per rank, because that is written quickly."""
 _HELD_S: Final = 10.0
-"""A larger one is written after the first step, or after this long: a step that compiles or hangs must not delay it."""
+"""A larger initial checkpoint is written after the first step, or after this long if that step compiles or hangs."""
 
 Reusable = Callable[[], tuple[CapturedState | None, HostCopy | None]]
 """Returns what a snapshot of the step to save has already captured and copied. Collective."""
@@ -179,6 +179,7 @@ class CheckpointManager:
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)
         self._cadence: EverySteps | Countdown = EverySteps(settings.save_every_steps)
+        # Clocks differ between ranks, so rank 0's decides at which step the time is up.
         if settings.save_every_auto or settings.save_every_s:
             self._cadence = Countdown(self._clock.left_s, self._consensus.broadcast_from_rank_zero)
 
@@ -245,6 +246,7 @@ class CheckpointManager:
         self.frozen.set_up(self._train_state)
         restored = self._load()
         if (progress := restored.progress) is not None:
+            # `own` means that the state came from a checkpoint of this job.
             self._lacks_own_checkpoint = not restored.own
             self._in_memory = restored.tier == "memory"
             self._from_other_run = restored.tier == "disk" and not restored.own
@@ -359,14 +361,18 @@ class CheckpointManager:
         if self._memory_only:
             return False
         settings = self._settings
+        # Release an initial checkpoint that was held back for the first step.
         self._checkpoints.start_writing()
         self.frozen.step_done()
         self._clock.step_done()
 
         if settings.save_every_auto:
-            is_kept = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(step)
+            # A step that `checkpoint.keep.every` retains is saved even if no timed save is due.
+            is_retained_step = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(
+                step
+            )
             may_be_due = self._cadence.due(step) or lead_s > 0
-            return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_kept
+            return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_retained_step
         if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
             self._warn_on_rank_zero(warning)
         return self._cadence.due(step)
@@ -470,7 +476,7 @@ class CheckpointManager:
         If the save of step `due` is waiting for it, return the seconds of that delay. Otherwise return 0.
         """
         checkpoints = self._checkpoints
-        begun = time.monotonic()
+        began_at = time.monotonic()
         while not checkpoints.wait(_WARN_EVERY_S):
             self._warn_on_rank_zero(
                 f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "
@@ -489,7 +495,7 @@ class CheckpointManager:
 
         if due is None:
             return 0.0
-        waited_s = time.monotonic() - begun
+        waited_s = time.monotonic() - began_at
         self._waited_s += waited_s
         self._warn_if_slow(saved)
         return waited_s

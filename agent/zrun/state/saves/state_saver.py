@@ -108,6 +108,7 @@ class StateSaver(Saver):
         self._asked_at: int | None = None
         """The last step for which `save_is_due` has advanced the schedules."""
         self._state: Callable[[], TrainState | None] = lambda: None
+        """A weak reference to the training state."""
 
     # Before the first step
 
@@ -119,8 +120,8 @@ class StateSaver(Saver):
         self._rank = rank
         self._state = weakref.ref(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
-            lent = weakref.proxy(train_state)
-            checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
+            state_proxy = weakref.proxy(train_state)
+            checkpoints = CheckpointManager(self._context, state_proxy, directory, rank, world_size, settings)
             if isinstance(self.checkpoints, CheckpointManager):
                 checkpoints.take_over(self.checkpoints)
             self.checkpoints = checkpoints
@@ -196,6 +197,7 @@ class StateSaver(Saver):
     def snapshot(self, *, last: bool) -> None:
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self._accumulated_steps:
+            # Publish the last step that has left no accumulated gradients.
             self._context.boundary = self._position.step
         for name in self._accumulation.unprotected:
             self._context.report_risk(
@@ -225,6 +227,7 @@ class StateSaver(Saver):
         if not self._may_save():
             return
         self.checkpoints.finish()  # a save in progress may be reading the slot
+        # With `last`, the budget for snapshots does not apply.
         self.snapshot_now(last=True)
         if self.policy.has_room():
             progress = self._progress()
@@ -247,6 +250,7 @@ class StateSaver(Saver):
 
         self.save_due = False
         progress = self._progress()
+        # With this function, the save gets the copy that this step's snapshot has made, and needs none of its own.
         reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
         if not stopping:
             self.checkpoints.save(progress, reusable)
@@ -272,6 +276,7 @@ class StateSaver(Saver):
 
     def on_any_rank(self, own: bool) -> bool:
         """Return whether `own` is true on any rank, by a vote in which such a rank is not ready. Collective."""
+        # Without a checkpoint directory there is no vote, so only `own` counts.
         return not self.checkpoints.agreed(ready=not own, late=False) or own
 
     # After the last step

@@ -76,6 +76,7 @@ class DataLoaderFeeder(Feeder):
                 f"data is a {type(loader).__qualname__}",
                 "pass a DataLoader or a zrun.worker.Loader, or omit data and restore its position yourself",
             )
+        # The layers are the script's loader and those that it wraps, from the outside in.
         *wrappers, inner = self._layers
         if not getattr(inner, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
@@ -92,9 +93,14 @@ class DataLoaderFeeder(Feeder):
         """The loader and its dataset both have a state_dict()."""
         self._custom = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
         """The loader's class overrides `__iter__`."""
-        direct = base is inner or (type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0))
-        direct &= passes.length_of(loader) in (None, passes.length_of(inner))  # otherwise a wrapper regroups batches
-        self._indexed = direct and not (self._iterable or self._stateful or self._custom)
+        maps_one_to_one = base is inner or (
+            type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
+        )
+        maps_one_to_one &= passes.length_of(loader) in (
+            None,
+            passes.length_of(inner),
+        )  # otherwise a wrapper regroups batches
+        self._indexed = maps_one_to_one and not (self._iterable or self._stateful or self._custom)
         """Batches can be skipped by their indices, with an IndexedPass. Otherwise it takes a StreamPass."""
         self._order = OrderState(inner, self.sampler, wrappers)
         self._length = passes.length_of(loader)
@@ -114,6 +120,7 @@ class DataLoaderFeeder(Feeder):
         self._expected: list[int] | None = None
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
         self._script_rng: GlobalStates | None = None
+        """With `rng: stream`, the states to which `_isolated` returns the generators after a read."""
         self._has_compared_ranks = False
 
         self._resizer = Resizer(context)
@@ -165,6 +172,7 @@ class DataLoaderFeeder(Feeder):
             self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
         elif not self._indexed and getattr(self._base, "persistent_workers", False):
             self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
+        # The 1 is the accumulation: a Session's step takes one batch.
         self._batching = dealing.describe(self._loader, replica.size, 1, self.length)
         return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
@@ -175,8 +183,11 @@ class DataLoaderFeeder(Feeder):
 
     def components(self) -> dict[str, Any]:
         """The objects to audit for unsaved state."""
-        restored = self._iterable or self._stateful
-        return {"dataset": None if restored else self.dataset, "collate_fn": getattr(self._base, "collate_fn", None)}
+        is_dataset_saved = self._iterable or self._stateful
+        return {
+            "dataset": None if is_dataset_saved else self.dataset,
+            "collate_fn": getattr(self._base, "collate_fn", None),
+        }
 
     def sampler_state(self) -> dict[str, Any]:
         """Return this rank's position and order.
@@ -225,6 +236,7 @@ class DataLoaderFeeder(Feeder):
         other data                   start the epoch over
         """
         cursor = progress.cursor if progress is not None else DataCursor()
+        # The job's own checkpoint lists what was inherited. From another job's, all its skipped batches are inherited.
         self._inherited = (
             cursor.get("inherited", []) if cursor.get("job") == env.get(env.JOB) else cursor.get("skip", [])
         )
@@ -233,15 +245,15 @@ class DataLoaderFeeder(Feeder):
             self._begin_resizer()
             return
 
-        own = self._saved.pop("rank", None)
+        rank_state = self._saved.pop("rank", None)
         # A layout begins with the numbers of ranks and of replicas. If those are unchanged, the cursor is this rank's.
-        if own is not None and own["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:
-            cursor = own["cursor"]
+        if rank_state is not None and rank_state["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:
+            cursor = rank_state["cursor"]
         self.skipped = list(progress.quarantined)
         self._ordinal = cursor.get("ordinal", progress.step)
         self.epoch = cursor.get("epoch", progress.step // self.length if self.length else 0)
-        before = cursor.get("dataloader")
-        if before is None or before["fingerprint"] != self._fingerprint:
+        saved_loader = cursor.get("dataloader")
+        if saved_loader is None or saved_loader["fingerprint"] != self._fingerprint:
             self._saved = {}
             if progress.step and self._ranks.rank == 0:
                 self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
@@ -249,20 +261,21 @@ class DataLoaderFeeder(Feeder):
             return
 
         self.batch_index = cursor["batch_index"]
-        if own is not None:
-            self._resizer.load(own.get("samples"), progress.step)
+        if rank_state is not None:
+            self._resizer.load(rank_state.get("samples"), progress.step)
         self._begin_resizer()
         if self._resizer.is_resized:
             self._follow_resize()
-        elif before["layout"] != self._layout:
-            self._rescale(before["length"])
-        elif own is not None:
-            self._seeds = GlobalSeeds(*own["seeds"])
+        elif saved_loader["layout"] != self._layout:
+            self._rescale(saved_loader["length"])
+        elif rank_state is not None:
+            self._seeds = GlobalSeeds(*rank_state["seeds"])
 
         if self._indexed and self.epoch and self._base.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._loader)
         if self._saved:
+            # Inside an epoch, take the order from its origin. Between epochs, it is at the top level.
             self._order.load_state_dict(self._saved.get("origin", self._saved)["order"])
             self._streams.load_state_dict(self._saved.get("streams"))
         if not self.batch_index:
@@ -325,6 +338,7 @@ class DataLoaderFeeder(Feeder):
         self.begin_epoch(self.epoch)
 
         owners = list(self._layers)
+        # The list grows during the loop, so that it reaches nested samplers and datasets.
         for owner in owners:
             inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
             if not hasattr(owner, "set_epoch"):
@@ -345,9 +359,9 @@ class DataLoaderFeeder(Feeder):
 
     def upcoming(self) -> BatchId:
         position = self.batch_index
-        while (name := self._batch_id(position)).is_in(self._quarantined):
+        while (batch_id := self._batch_id(position)).is_in(self._quarantined):
             position += 1
-        return name
+        return batch_id
 
     def read(self, step: int) -> Share | None:
         """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
@@ -363,6 +377,7 @@ class DataLoaderFeeder(Feeder):
             self._expected = None
             OTHER_ORDER.report(self._context)
         elif self._expected is not None and self._expected[0] <= self.batch_index:
+            # The pass has reached the saved batch's position, and `_on_pass` has not found that batch there.
             self._expected = None
             self._other_data().report(self._context)
 
@@ -374,9 +389,9 @@ class DataLoaderFeeder(Feeder):
 
         if not self._has_compared_ranks:
             self._compare_ranks(self._pass, batch)
-        name = self._batch_id(self.batch_index)
+        batch_id = self._batch_id(self.batch_index)
         self._advance()
-        return Share(name, batch, [batch], [1.0], 0, 1.0, indices=indices)
+        return Share(batch_id, batch, [batch], [1.0], 0, 1.0, indices=indices)
 
     def _record_samples(self, step: int, indices: Any) -> None:
         """Record which samples the step has got, for `zrun batches`."""
@@ -397,11 +412,11 @@ class DataLoaderFeeder(Feeder):
         self.batch_index += 1
 
     def _skip_quarantined(self, step: int) -> None:
-        while self._quarantined and (name := self._batch_id(self.batch_index)).is_in(self._quarantined):
+        while self._quarantined and (batch_id := self._batch_id(self.batch_index)).is_in(self._quarantined):
             end = self._pass.end if isinstance(self._pass, StreamPass) else self.length
             if end is not None and self.batch_index >= end:  # the ordinal belongs to the next epoch
                 return
-            self._record_skipped(str(name), step)
+            self._record_skipped(str(batch_id), step)
             self._advance()
 
     def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
@@ -445,14 +460,16 @@ class DataLoaderFeeder(Feeder):
         self._expected = saved.get("next")
 
         def on_order(complete: bool) -> None:
+            """Called by the pass when it has drawn from the sampler. `complete` says that it has the whole order."""
             if resumed and complete:  # the script may have changed the sampler since the start of the epoch
                 self._order.load_state_dict(saved["order"] | {"counters": []})
             if not resumed and self._script_rng is not None:  # shuffling consumes random numbers, as without zrun
                 self._script_rng = current_states()
 
-        first = self._batch_id(0).ordinal
-        positions = (ordinal_of(name) - first for name in self._quarantined)
+        first_ordinal = self._batch_id(0).ordinal
+        positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
         quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
+        # A function from a batch's position to its seed, which also depends on the replica and the epoch.
         seed = partial(sample_seed, sample_seed(self._context.settings.seed, -1, self._replica.rank), self.epoch)
         order_seeds = current_seeds().derive(self.epoch, 1)
         plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)
@@ -476,6 +493,7 @@ class DataLoaderFeeder(Feeder):
     def _on_pass(self, position: int, content: Any) -> None:
         """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
         if position < self.batch_index:
+            # Skipping to the saved batch counts as progress, so that it is not taken for a hang.
             self._context.progressed()
         if (
             self._expected is not None
@@ -489,13 +507,14 @@ class DataLoaderFeeder(Feeder):
         self._has_compared_ranks = True
         if not self._indexed:
             return
+        # [position, digest of the indices] of the next batch, or None at the end of the epoch.
         following = current.state_dict()["next"]
-        seen = self._ranks.gather([self._replica.rank, following and following[1], sampled_digest(batch)])
-        if len({(replica, indices) for replica, indices, _ in seen}) > self._replica.size:
+        rank_digests = self._ranks.gather([self._replica.rank, following and following[1], sampled_digest(batch)])
+        if len({(replica, indices) for replica, indices, _ in rank_digests}) > self._replica.size:
             raise UsageError(
                 "the DataLoader gives different samples to ranks that hold parts of one model replica",
                 "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
             )
-        identical = following and len({(indices, content) for _, indices, content in seen}) == 1
+        identical = following and len({(indices, content) for _, indices, content in rank_digests}) == 1
         if identical and self._replica.size > 1 and self._ranks.rank == 0:
             self._context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")

@@ -76,8 +76,9 @@ class EpochLoop:
     def _run_epochs(self, numbers: range) -> Iterator[int]:
         loop = self._loop
         feeder = self._loop.feeder
+        # The feeder's position is (epoch, index of the next batch in it).
         while (epoch := feeder.position[0]) < len(numbers) and feeder.upcoming() is not None:
-            before = loop.step
+            step_before_epoch = loop.step
             resumed = feeder.position[1] > 0
             self._batches = self._run_batches(
                 epoch, RepeatedPrologue(loop.context, loop.train_state, loop.run_state) if resumed else None
@@ -87,7 +88,7 @@ class EpochLoop:
             try:
                 yield numbers[epoch]
             except GeneratorExit:
-                if loop.step > before and not loop.in_step and loop.stage is Stage.LOOPING:
+                if loop.step > step_before_epoch and not loop.in_step and loop.stage is Stage.LOOPING:
                     feeder.end_epoch(epoch, loop.step)  # for a save after early stopping
                 raise
 
@@ -102,9 +103,10 @@ class EpochLoop:
             feeder.require_equal_steps(loop.step)
             feeder.end_epoch(epoch, loop.step)
             last = epoch + 1 == len(numbers) or feeder.upcoming() is None
-            if loop.step > before:
+            if loop.step > step_before_epoch:
                 loop.training.end_step(last=last)
             elif last:
+                # The last epoch had no step, and so has no safe point. Its body may still have changed the state.
                 loop.saver.save_again()
 
     def _run_batches(self, epoch: int, repeated: "RepeatedPrologue | None") -> Iterator[Any]:
@@ -116,17 +118,18 @@ class EpochLoop:
             del repeated  # it holds copies of tensors
 
             upcoming = loop.feeder.upcoming()
-            more = upcoming is not None and upcoming.epoch == epoch
+            has_next_batch = upcoming is not None and upcoming.epoch == epoch
             if context.phase()[0] is Phase.EVAL:
                 context.enter_phase(Phase.STEP)
-            while more and (batch := loop.begin_step()) is not END_OF_DATA:
+            while has_next_batch and (batch := loop.begin_step()) is not END_OF_DATA:
                 yield batch
                 loop.complete_step(self.count.check)
-                if more := loop.feeder.has_next(epoch):
+                if has_next_batch := loop.feeder.has_next(epoch):
                     loop.training.end_step(last=False)
         except (Exception, SystemExit) as error:
             self._leave(error)
             raise
+        # The rest of the outer loop's body counts as evaluation, until the next epoch's batches begin.
         context.enter_phase(Phase.EVAL)
 
     def _leave(self, error: BaseException | None) -> None:
@@ -220,7 +223,9 @@ class ResumedCount:
         self._context = context
         self._due = resumed
         self.batches_call: CallSite = ("", 0)
+        """The file and line at which the script has called `run.batches()`."""
         self.index_reads: set[CallSite] = set()
+        """The places at which the script has read `run.batch_index`."""
 
     def check(self) -> None:
         """Report a risk, unless the script uses the value of `run.batch_index`, or merely loops over the batches."""

@@ -91,7 +91,7 @@ class Feeder:
         """The id of the next batch, or None if there is none."""
 
     def read(self, step: int) -> Share | None:
-        """Return this rank's share of the next batch; see `repeats`."""
+        """Return this rank's share of the next batch, or None at an end, after which `repeats` says what follows."""
 
     def has_next(self, epoch: int) -> bool:
         """Whether `epoch` continues. Call it after the script has used a batch."""

@@ -57,19 +57,20 @@ class LoaderFeeder(Feeder):
     def seek(self, progress: Progress | None) -> None:
         """Skip the batches that this job has quarantined, and those inherited from another run's checkpoint."""
         cursor = progress.cursor if progress is not None else DataCursor()
-        known = cursor.get("data") or {}
+        # "skip" has the quarantined batches, and "ended" the [batches, samples] of a stream's completed epochs.
+        saved_facts = cursor.get("data") or {}
         if progress is not None:
             self.skipped = list(progress.quarantined)
-            own = cursor.get("job") == env.get(env.JOB)
-            self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
+            is_same_job = cursor.get("job") == env.get(env.JOB)
+            self._inherited = list(cursor.get("inherited", []) if is_same_job else saved_facts.get("skip", []))
 
-        ordered = self._context.settings.quarantined
+        quarantined = self._context.settings.quarantined
         if self._rank == 0:
-            for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS]:
+            for batch in sorted({*self._inherited} - {*quarantined})[:_MAX_WARNINGS]:
                 self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
 
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
-        self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
+        self.loader.seek(done, {*quarantined, *self._inherited}, saved_facts.get("ended", ()))
         self._write_data_file()
 
     def cursor_later(self) -> Callable[[], DataCursor]:
@@ -103,6 +104,7 @@ class LoaderFeeder(Feeder):
     def end_epoch(self, epoch: int, step: int) -> None:
         end = (epoch + 1) * len(self.loader)
         if self.loader.done < end:
+            # The script has left the epoch early, or only quarantined batches remain. Jump to its end.
             skip = self.loader.facts().skip
             for batch in skip:
                 if self.loader.done < ordinal_of(batch) <= end:

@@ -72,13 +72,14 @@ class Loop:
         self.share: Share | None = None
         """The current batch."""
         self.weight = 1.0
+        """The loss weight of the current batch."""
         self.in_step = False
         """Set while the script has the step's batch."""
 
         self.run_state = RunState(context)
         self.saver = StateSaver(context, self)
         self.feeder = Feeder(context)
-        """The script's data takes its place when the loop starts. So do the audit and the loss monitor."""
+        """A stand-in until the loop starts, like the audit and the loss monitor below."""
         self._audit: Audit | NoAudit = NoAudit()
         self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
         self._reports = Reports(self._publish_metrics)
@@ -100,6 +101,7 @@ class Loop:
         self._preview()
 
     def _preview(self) -> None:
+        """Let the script read the saved `run.state` before the restore."""
         self.run_state.preview(self.saver.checkpoints.preview())
 
     def require_unused(self, method: str) -> None:
@@ -119,6 +121,7 @@ class Loop:
         if context.first_steps is not None:
             context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
         replica = components.find_replica(context, self.rank, self._world_size)
+        # Seeds follow the data-parallel rank, so the ranks that hold parts of one replica get the same ones.
         self._rng.rank = replica.rank
         self._data.replica = replica.rank
 
@@ -146,9 +149,12 @@ class Loop:
         if settings.on_bad_loss != "off":
             self._losses = LossMonitor(context, self.rank, self._world_size)
 
-        built = of_groups(self.train_state.param_groups())
+        # The optimizers' settings as the script has built them, before the restore overwrites them.
+        built_settings = of_groups(self.train_state.param_groups())
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
-        optimizer_settings.check(context, built, of_groups(self.train_state.param_groups()) if restored else None)
+        optimizer_settings.check(
+            context, built_settings, of_groups(self.train_state.param_groups()) if restored else None
+        )
 
         if restored is not None:
             self.step = restored.step
@@ -156,7 +162,8 @@ class Loop:
         self.run_state.restore(restored)
         self.feeder.seek(restored)
         self.saver.save_initial(restored)
-        if self.training.has_restored:  # otherwise nothing is ever saved
+        # `has_restored` is false only without a checkpoint directory. Nothing is saved then, so nothing is audited.
+        if self.training.has_restored:
             self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
         self.saver.start_snapshots(restored)
         self.saver.after_snapshot = self._audit_step
@@ -245,10 +252,12 @@ class Loop:
         """
         epoch = share.batch_id.epoch
         if first_position is not None:
+            # The epoch is whole unless the loop has resumed in its middle.
             self._data.begin_epoch(self.step, is_whole=first_position <= (epoch, 0))
         elif self.share is not None and self.share.batch_id.epoch != epoch:
             self._data.begin_epoch(self.step)
 
+        # A step's data is identified by its indices, or if those are unknown, by the batch's number.
         if share.indices is None:
             self._data.add(self.step, "", share.batch_id.ordinal)
         else:
@@ -304,7 +313,8 @@ class Loop:
         if self.context.trace is not None:
             self.context.trace.record_metrics(values)
         self._metrics.record(step, values)
-        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))  # or it is an incident
+        # If the loss monitor is on, it reports a bad loss itself, as an incident.
+        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))
 
     def _flush_computed_reports(self) -> None:
         """Publish only the metrics that are ready. After an error, the device may never finish, or may raise."""
