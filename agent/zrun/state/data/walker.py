@@ -34,7 +34,7 @@ _COMPARABLE: Final = (Enum, PurePath, range, type, torch.dtype, torch.device, in
 _LEAVES: Final = (*_COMPARABLE, ModuleType, torch.Tensor)
 _MAX_NESTING: Final = 8
 """How many containers deep a fingerprint looks."""
-_READS: Final = 4
+_READ_TRIES: Final = 4
 """How often a container is read if another thread changes it meanwhile."""
 _BYTES_PER_VALUE: Final = 128
 """How much of an array one unit of a budget pays for."""
@@ -262,7 +262,7 @@ def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
 
 def _read(read: Callable[[], list[Any]]) -> list[Any]:
     """Return what `read` takes from a container, or nothing if it keeps raising. The walk then counts it as cut."""
-    for _ in range(_READS):
+    for _ in range(_READ_TRIES):
         try:
             return read()
         except Exception as error:

@@ -105,7 +105,7 @@ class FrozenTensors:
         self._stamps: dict[str, list[int]] = {}
         """The size and modification time of each file, before the comparison."""
 
-        self._began: dict[str, FrozenShard] = {}
+        self._initial_shards: dict[str, FrozenShard] = {}
         """This rank's frozen shards at the start of the training. Here and below, a shard's key is `Shard.key`."""
         self._owned: dict[str, FrozenShard] = {}
         self._replicated: set[str] = set()
@@ -126,7 +126,7 @@ class FrozenTensors:
         """For a model without files: the shards that come from the script's set-up, and that it may build again."""
         self._stop_by: float | None = None
         """Set once a checkpoint has omitted shards that are on their way: until when the exit waits for them."""
-        self._set_up = self._identify()[1]
+        self._built_shards = self._identify()[1]
         """The frozen shards as the script has built them, before any restore."""
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
@@ -137,7 +137,7 @@ class FrozenTensors:
             from_scratch: Nothing was loaded before the constructor that a restarted script would not load.
 
         """
-        shards, initial_shards = self._identify(None if restored else self._set_up)
+        shards, initial_shards = self._identify(None if restored else self._built_shards)
         try:
             # The ranks find their equal shards. `writes` has the indices of those that this rank would write, and so
             # owns. `equal` has the holders of each shard. No weights are named, so no divergence is reported.
@@ -148,7 +148,7 @@ class FrozenTensors:
         self._owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
         # The shards that no restore has changed.
-        as_set_up = {key for key, shard in initial_shards.items() if self._set_up.get(key) == shard}
+        as_set_up = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
         self._not_in_files = set(self._owned)
         try:
             self._search_files([shard for shard in shards if shard.key in as_set_up])
@@ -164,7 +164,7 @@ class FrozenTensors:
         owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in self._owned.values())))
         unstored_bytes = sum(self._consensus.numbers(self._size_of(self._unstored())))
         self.bytes = owned_bytes if self._check_room(unstored_bytes) else owned_bytes - unstored_bytes
-        self._began = initial_shards
+        self._initial_shards = initial_shards
         self._names = sorted({shard.name for shard in shards})
         atexit.register(self._at_exit)
 
@@ -205,7 +205,9 @@ class FrozenTensors:
 
         written = {index: state.shards[index] for index in state.replicas.writes}
         chosen = {
-            index: shard for index, shard in written.items() if shard.key in self._began and shard.key not in must_save
+            index: shard
+            for index, shard in written.items()
+            if shard.key in self._initial_shards and shard.key not in must_save
         }
         return self._unchanged(chosen)
 
@@ -220,7 +222,7 @@ class FrozenTensors:
             must_save = self._owned.keys() - self._read_back
             needs_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
             self._omittable_in_memory = (
-                self._began.keys() - must_save - {key for keys, _ in needs_of_ranks for key in keys}
+                self._initial_shards.keys() - must_save - {key for keys, _ in needs_of_ranks for key in keys}
             )
         return True
 
@@ -242,7 +244,7 @@ class FrozenTensors:
         return {
             index: now[shard.key].content_id
             for index, shard in chosen.items()
-            if now[shard.key] == self._began[shard.key]
+            if now[shard.key] == self._initial_shards[shard.key]
         }
 
     def note(self) -> FrozenNote:

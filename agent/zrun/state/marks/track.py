@@ -56,13 +56,13 @@ class Track:
         self.state_changes = False
         """Two marks have had different states. Some streams' state_dict() does not hold their position."""
 
-        self._checked = _CHECKED_BATCHES * workers
+        self._checked_batches = _CHECKED_BATCHES * workers
         self._look_back = look_back
         self._marks: deque[Mark] = deque()
         self._digests: deque[int | None] = deque(maxlen=_DIGESTS + look_back)
         self._cost_s = 0.0
         self._due_at = 0.0
-        self._taken_at = 0
+        self._last_mark_position = 0
         """The position of the latest mark, even if it was dropped because its state was not new."""
 
     def count(self, digest: int | None) -> None:
@@ -76,14 +76,14 @@ class Track:
             return False
         if not self._marks or time.monotonic() >= self._due_at:
             return True
-        return self._cost_s < _CHEAP_S and self.position >= 2 * self._taken_at
+        return self._cost_s < _CHEAP_S and self.position >= 2 * self._last_mark_position
 
     def add(self, mark: Mark, cost_s: float) -> None:
         """Keep a mark whose next batch has arrived."""
         # One slow call may be due to a busy machine, so it takes two to put the next mark off.
         self._due_at = time.monotonic() + min(cost_s, self._cost_s) / _TIME_SHARE
         self._cost_s = cost_s
-        self._taken_at = mark.position
+        self._last_mark_position = mark.position
 
         if self._marks:
             earlier_states = {part["state"] for part in self._marks[-1].parts}
@@ -94,7 +94,7 @@ class Track:
         self._marks.append(mark)
         # Drop the oldest mark once the next one serves even the earliest position that a save may ask for.
         oldest_target = self.position - self._look_back
-        while len(self._marks) > 1 and self._marks[1].position + self._checked <= oldest_target:
+        while len(self._marks) > 1 and self._marks[1].position + self._checked_batches <= oldest_target:
             self._marks.popleft()
 
     def give_up(self, obstacle: str) -> None:
@@ -103,14 +103,14 @@ class Track:
 
     def _is_constant(self) -> bool:
         """Return whether the stream has given the same state at every position, so that its marks are useless."""
-        return bool(self._marks) and self._taken_at > self._marks[-1].position and not self.state_changes
+        return bool(self._marks) and self._last_mark_position > self._marks[-1].position and not self.state_changes
 
     def mark_before(self, target: int) -> Mark | None:
         """Return the mark from which a resume would read up to the position `target`."""
         if self._is_constant():
             return None
         earlier = [mark for mark in self._marks if mark.position < target]
-        well_checked = [mark for mark in earlier if mark.position + self._checked <= target]
+        well_checked = [mark for mark in earlier if mark.position + self._checked_batches <= target]
         if well_checked:
             return well_checked[-1]
         return earlier[0] if earlier else None

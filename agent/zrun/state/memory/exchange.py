@@ -55,7 +55,7 @@ class SnapshotExchange:
         self._consensus = consensus
         self._node_ranks = node_ranks
         # Moments: the training's start, the start of the steps being timed, and the end of the last meeting or pause.
-        self._began = self._last_time = self._continued = time.perf_counter()
+        self._began_at = self._last_time = self._continued_at = time.perf_counter()
         self._last_step = resumed
         self._step_s = 1e-6
         # Durations on this rank: the lost lead, the last meeting, and the pauses that are not charged yet. Agreed by
@@ -72,7 +72,7 @@ class SnapshotExchange:
         A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step.
         """
         if self._lead_s:
-            self._paused_s += min(self._lead_s, time.perf_counter() - self._continued)
+            self._paused_s += min(self._lead_s, time.perf_counter() - self._continued_at)
             self._lead_s = 0.0
 
     def await_devices(self, devices: set[torch.device]) -> None:
@@ -86,9 +86,9 @@ class SnapshotExchange:
         """Surround work that holds up the training, and charge its time to the snapshots."""
         started = time.perf_counter()
         yield
-        self._continued = time.perf_counter()
-        self._paused_s += self._continued - started
-        self._last_time += self._continued - started  # it is no part of a step
+        self._continued_at = time.perf_counter()
+        self._paused_s += self._continued_at - started
+        self._last_time += self._continued_at - started  # it is no part of a step
 
     def meet(
         self,
@@ -127,7 +127,7 @@ class SnapshotExchange:
             "not_ready": accumulating or is_sealing,
             "unsealed": previous is None or not previous.sealed,
             "step_s": self._step_s,
-            "trained_s": started - self._began,
+            "trained_s": started - self._began_at,
             "steps_left": max(0, last_step - step),
             "spent_s": spent_s - setup_s,
             "setup_s": setup_s,
@@ -143,8 +143,8 @@ class SnapshotExchange:
         }
         worst = dict(zip(own, self._consensus.largest([*own.values()]), strict=True))
 
-        self._continued = time.perf_counter()
-        self._exchange_s = self._continued - started
+        self._continued_at = time.perf_counter()
+        self._exchange_s = self._continued_at - started
         # `exchange_s` is still negated, so subtracting it adds the previous meeting's duration.
         self._spent_s -= worst["exchange_s"]
         if not worst["not_ready"]:
@@ -155,7 +155,7 @@ class SnapshotExchange:
             self._paused_s = 0.0
             self._charged = previous
             self._last_step = step
-            self._last_time = self._continued
+            self._last_time = self._continued_at
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 
         return Readiness(

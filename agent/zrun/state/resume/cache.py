@@ -109,7 +109,7 @@ class Cache:
         self._needed = 0
         """The bytes that one checkpoint needs."""
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
-        self._full = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
+        self._full_disk_entry = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
         """The ledger's entry for the full disk, until there is room again."""
         self._awaits_first = settings.fresh
         """The job was started with --fresh, and zrun has not written a checkpoint since."""
@@ -121,34 +121,34 @@ class Cache:
     @property
     def was_full(self) -> bool:
         """Whether the disk has been full, and has shown no room since. Rank 0 answers for all."""
-        return self._enabled and self._context.rank == 0 and self._full is not None
+        return self._enabled and self._context.rank == 0 and self._full_disk_entry is not None
 
     def _record_full_disk(self) -> None:
         free = file_system.free_bytes(Path(str(self._directory)))
-        self._full = {"attempt": self._context.attempt, "free": free}
+        self._full_disk_entry = {"attempt": self._context.attempt, "free": free}
         self._record(_FULL, free=free)
 
     def _check_full_disk(self) -> None:
         """On rank 0: learn of a full disk that another rank has met, and find out whether it has room again."""
         if self._tracker is not None and self._tracker.ledger.is_written:
             with suppress(OSError):
-                self._full = _find_full_disk(self._tracker.ledger.read())
-        if self._full is None or not space.measure_after(self._needed, self._directory).fits(self._copies):
+                self._full_disk_entry = _find_full_disk(self._tracker.ledger.read())
+        if self._full_disk_entry is None or not space.measure_after(self._needed, self._directory).fits(self._copies):
             return
 
         # If the write failed although space was free, a quota was the cause. Only a test write shows whether that has
         # eased, and only for its own size. So after a quota, only a new launch tries large checkpoints again.
         size = self._needed * self._copies
-        was_quota = self._full.get("free", 0) > size
-        is_later_attempt = self._full["attempt"] < self._context.attempt
+        was_quota = self._full_disk_entry.get("free", 0) > size
+        is_later_attempt = self._full_disk_entry["attempt"] < self._context.attempt
         is_new_launch = is_later_attempt and not env.get(env.RESTART_CAUSE).startswith("incident")
         if was_quota and size > failed_writes.PROBE_BYTES and not is_new_launch:
             return
         if failed_writes.lacks_space(Path(str(self._directory)), min(size, failed_writes.PROBE_BYTES)):
             return
 
-        self._record(_FREED, reports=self._full.get("reports", 0))
-        self._full = None
+        self._record(_FREED, reports=self._full_disk_entry.get("reports", 0))
+        self._full_disk_entry = None
         self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:

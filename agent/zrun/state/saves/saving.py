@@ -47,7 +47,7 @@ from zrun.watch.steps.training import training_of
 
 FAILURES_IN_A_ROW: Final = 3
 """After this many consecutive failed saves the ranks raise, because further training would be lost."""
-_SLOW: Final = 2.0
+_SLOW_RATIO: Final = 2.0
 """Warn when a save takes this many times the checkpoint interval."""
 _WAITED_S: Final = 1.0
 """Do not warn before training has waited this long for saves in total."""
@@ -132,7 +132,7 @@ class CheckpointManager:
         self._requested_at = time.monotonic()
         self._cadence_s = 0.0
         """Training time from the last request to the moment at which the next save was due."""
-        self._slowest = _SLOW
+        self._warning_ratio = _SLOW_RATIO
         """The ratio of a save's duration to the interval above which the next warning is given."""
         self._waited_s = 0.0
 
@@ -550,9 +550,9 @@ class CheckpointManager:
 
     def _warn_if_slow(self, saved: SaveResult | None) -> None:
         """Warn about slow saves once, and again whenever they become 50% slower."""
-        if saved is None or self._waited_s < _WAITED_S or saved.seconds <= self._slowest * self._cadence_s:
+        if saved is None or self._waited_s < _WAITED_S or saved.seconds <= self._warning_ratio * self._cadence_s:
             return
-        self._slowest = 1.5 * saved.seconds / self._cadence_s
+        self._warning_ratio = 1.5 * saved.seconds / self._cadence_s
         where = f"the disk of {self._directory}" if isinstance(self._directory, Path) else str(self._directory)
         self._warn_on_rank_zero(
             f"{where} is slow: the save of step {saved.step} took {saved.seconds:.1f} s, "

@@ -105,7 +105,7 @@ class StateSaver(Saver):
         self._rank = 0
         self._strategy = ""
         self._from_disk = False
-        self._asked_at: int | None = None
+        self._asked_step: int | None = None
         """The last step for which `save_is_due` has advanced the schedules."""
         self._state: Callable[[], TrainState | None] = lambda: None
         """A weak reference to the training state."""
@@ -191,7 +191,7 @@ class StateSaver(Saver):
     def save_is_due(self) -> bool:
         """Return whether a save is pending, or is due after this step. Collective."""
         self.save_due |= self._timed_save_is_due()
-        self._asked_at = self._position.step
+        self._asked_step = self._position.step
         return self.save_due
 
     def snapshot(self, *, last: bool) -> None:
@@ -262,7 +262,7 @@ class StateSaver(Saver):
 
     def _timed_save_is_due(self) -> bool:
         """Advance both schedules, and return whether one of them has a save that the policy wants."""
-        if self._asked_at == self._position.step:
+        if self._asked_step == self._position.step:
             return False
         lead_s = self._memory.checkpoint_lead_s(self._position.step)
         by_step_or_time = self.checkpoints.due(self._position.step, self.policy.find_other_save, lead_s)

@@ -91,7 +91,9 @@ class DataLoaderFeeder(Feeder):
 
         self._stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
         """The loader and its dataset both have a state_dict()."""
-        self._custom = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
+        self._overrides_iter = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(
+            _KNOWN_LOADERS
+        )
         """The loader's class overrides `__iter__`."""
         maps_one_to_one = base is inner or (
             type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
@@ -100,13 +102,13 @@ class DataLoaderFeeder(Feeder):
             None,
             passes.length_of(inner),
         )  # otherwise a wrapper regroups batches
-        self._indexed = maps_one_to_one and not (self._iterable or self._stateful or self._custom)
+        self._indexed = maps_one_to_one and not (self._iterable or self._stateful or self._overrides_iter)
         """Batches can be skipped by their indices, with an IndexedPass. Otherwise it takes a StreamPass."""
         self._order = OrderState(inner, self.sampler, wrappers)
         self._length = passes.length_of(loader)
 
         self.epoch = self.batch_index = 0
-        self._begun = -1
+        self._begun_epoch = -1
         """The last epoch that `before_step` has begun."""
         self._ordinal = 0
         self._quarantined: frozenset[str] = frozenset()
@@ -168,7 +170,7 @@ class DataLoaderFeeder(Feeder):
         self._fingerprint = names[0]
         self._seeded_equally = len(set(all_seeds)) == 1
 
-        if self._custom:
+        if self._overrides_iter:
             self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
         elif not self._indexed and getattr(self._base, "persistent_workers", False):
             self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
@@ -332,9 +334,9 @@ class DataLoaderFeeder(Feeder):
 
     def before_step(self) -> None:
         """Pass a new epoch to samplers and datasets, on behalf of a script that has no epoch loop."""
-        if self._begun == self.epoch:
+        if self._begun_epoch == self.epoch:
             return
-        self._begun = self.epoch
+        self._begun_epoch = self.epoch
         self.begin_epoch(self.epoch)
 
         owners = list(self._layers)

@@ -40,7 +40,7 @@ class LoaderFeeder(Feeder):
         self.has_epochs = loader.kind != "stream"
         self._inherited: list[str] = []
         """The batches that were quarantined by another job, from whose checkpoint this job has started."""
-        self._ended = -1
+        self._epochs_ended = -1
         """How many epochs of a stream had ended when `data.json` was last written, or -1 before the first write."""
         self._shares: Generator[Share, None, None] | None = None
 
@@ -132,9 +132,9 @@ class LoaderFeeder(Feeder):
     def _write_data_file(self) -> None:
         """Write the run's `data.json` for `zrun batches`, at the start and after each epoch of a stream."""
         ended = self.loader.epochs_ended
-        if self._rank != 0 or ended == self._ended or not (run := env.get(env.RUN_DIR)):
+        if self._rank != 0 or ended == self._epochs_ended or not (run := env.get(env.RUN_DIR)):
             return
-        self._ended = ended
+        self._epochs_ended = ended
         try:
             atomic_files.write_json(RunFolder(Path(run)).data, self.loader.facts().to_dict())
         except OSError as error:  # not fatal: each checkpoint has the same information
