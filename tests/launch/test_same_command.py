@@ -10,6 +10,7 @@ from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.resume_advice import for_torchrun_form
 from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.same_command import Command
@@ -58,10 +59,29 @@ def test_a_run_that_has_saved_nothing_is_not_said_to_resume(launch, state, optio
     assert "; zrun knows of no checkpoint that the script loads, so it runs from its start" in launch.message
 
 
+def test_a_killed_run_whose_script_has_saved_is_not_said_to_start_over(launch, tmp_path):
+    first = launch("RUNNING")
+    first.verdict.unlink()
+    first.node("a").mkdir()
+    (tmp_path / "last.pt").touch()
+    Ledger(first.node("a"), 1, 0).append("written", path=str(tmp_path / "last.pt"), kind=Kind.STATE, setup=False)
+    assert launch("SUCCEEDED") == first
+    assert launch.message.endswith("provided that the script loads its checkpoint")
+
+
+def test_a_requeued_command_that_has_only_launched_is_not_said_to_start_over(launch):
+    first = launch("RUNNING", slurm=SlurmJob("7", 0, ""))
+    first.verdict.unlink()
+    first.launches.write_text("train-ranks-0000aa\n")
+    assert launch("SUCCEEDED", slurm=SlurmJob("7", 1, "")) == first
+    assert launch.message.endswith("running the command again, whose training will say whether it resumes")
+
+
 @pytest.mark.parametrize("named", [False, True])
 @pytest.mark.parametrize("state", ["STOPPED", "FAILED"])
 def test_a_stopped_or_failed_run_continues_only_on_request(launch, state, named):
-    first, second = launch(state, named=named), launch(state, named=named)
+    first = launch(state, named=named)
+    second = launch(state, named=named)
     assert first != second
     assert f"--resume={first.job}" in launch.message
     assert launch(state, named=named, resume="") == second
@@ -93,7 +113,8 @@ def test_an_output_folder_that_zrun_has_renamed_was_not_deleted(launch, tmp_path
 
 @pytest.mark.parametrize("change", ["settings.json was edited", "out was deleted", "elsewhere was deleted", "nothing"])
 def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_path, change):
-    first, settings = launch("PREEMPTED", slurm=SlurmJob("7")), tmp_path / "settings.json"
+    first = launch("PREEMPTED", slurm=SlurmJob("7"))
+    settings = tmp_path / "settings.json"
     settings.write_text("1")
     output = {"out": tmp_path / "out", "elsewhere": "/scratch/of/a/node"}.get(change.split()[0], tmp_path)
     (record := sources.locate(first.root, 0)).parent.mkdir()
@@ -122,7 +143,8 @@ def test_a_run_that_a_rank_has_found_changed_gives_way_to_a_new_one(launch, tmp_
 
 def test_a_withdrawn_run_is_not_found_through_its_checkpoint_directory(launch, tmp_path):
     spec = replace(SPEC, checkpoint=replace(SPEC.checkpoint, dir=str(tmp_path / "volume")))
-    first, second = launch("SUCCEEDED", spec), launch("PREEMPTED", spec)
+    first = launch("SUCCEEDED", spec)
+    second = launch("PREEMPTED", spec)
     command_record.withdraw(first)
     assert command_record.read(tmp_path / "volume/.zrun").folder == second
     command_record.withdraw(second)

@@ -34,4 +34,6 @@ class SavedWork(StrEnum):
     CERTAIN = "certain"
     IF_LOADED = "if-loaded"
     """The script has a checkpoint, and zrun cannot tell whether it will load it."""
+    IN_LAUNCHES = "in-launches"
+    """The run has left the training to its command's launches, which have runs of their own."""
     NONE = "none"

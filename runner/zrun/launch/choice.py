@@ -275,6 +275,8 @@ def describe_resume(saved: SavedWork, note: str = "") -> str:
         return f"resuming it{note}"
     if saved is SavedWork.IF_LOADED:
         return f"resuming it{note}, provided that the script loads its checkpoint"
+    if saved is SavedWork.IN_LAUNCHES:
+        return "running the command again, whose training will say whether it resumes"
     return "zrun knows of no checkpoint that the script loads, so it runs from its start unless an argument names one"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client.registry import state_folder
-from zrun.client.stored import read_spec, read_verdict
+from zrun.client.stored import read_launches, read_spec, read_verdict
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
@@ -26,6 +26,9 @@ from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
 from zrun.formats.checkpoint import drafts, manifest
 from zrun.formats.checkpoint.probe import parse_result
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -65,12 +68,24 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     is_settled = point is not None and point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
     if not is_settled and _has_checkpoint(folder):
         return SavedWork.CERTAIN
+    if not script_checkpoint and read_launches(folder):
+        return SavedWork.IN_LAUNCHES
+    if verdict["state"] not in FINAL and not (point or script_checkpoint) and _has_script_saved(folder):
+        return SavedWork.IF_LOADED  # zrun was killed, as at the loss of its node
 
     if point is None:
         return SavedWork.CERTAIN if script_checkpoint and script_checkpoint["use"] != "ignored" else SavedWork.NONE
     if point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
         return SavedWork.IF_LOADED
     return SavedWork.CERTAIN if point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
+
+
+def _has_script_saved(folder: RunFolder) -> bool:
+    """Whether the run's ledger knows a checkpoint of the script's own that still exists."""
+    with suppress(OSError):
+        files = history.replay(Ledger(folder.node(""), 0, 0).read())
+        return any(file.kind is Kind.STATE and path.exists() for path, file in files.items())
+    return False
 
 
 def _has_checkpoint(folder: RunFolder) -> bool:
