@@ -96,10 +96,47 @@ def loop():
     torch.distributed.destroy_process_group()
 
 
+def guarded():
+    """Its set-up cannot run twice in one folder, nor in one process."""
+    if RANK == 0:
+        if Path("out").exists():
+            raise RuntimeError("this experiment has been run")
+        Path("out").mkdir()
+        Path("out/config.json").write_text("{}")
+        torch.save(network.state_dict(), "out/initial.pt")
+
+    table = Path(f"table-{RANK}").open("a")  # noqa: SIM115 - its buffer stays unflushed
+    table.write("start\n")
+
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, [cores[RANK % len(cores)]])
+    print(f"task {RANK} has {len(cores)} cores", flush=True)
+
+    signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.setitimer(signal.ITIMER_REAL, 3, 3)
+    loop()
+    table.close()
+    signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def evaluate():
+    """It takes no step, and does nothing if its results exist."""
+    results = Path(f"results-{RANK}")
+    if results.exists():
+        sys.exit()
+    results.touch()
+
+    torch.distributed.init_process_group("gloo", rank=RANK, world_size=SIZE)
+    print(f"task {RANK} evaluates", flush=True)
+    results.write_text("done")
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
+
+
 def alone():
     print(f"task {RANK} begins", flush=True)
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
 
 
-{"fit": fit, "loop": loop, "alone": alone}[sys.argv[1]]()
+{"fit": fit, "loop": loop, "guarded": guarded, "evaluate": evaluate, "alone": alone}[sys.argv[1]]()
 Path(f"weights-{RANK}").write_text(str([parameter.tolist() for parameter in network.parameters()]))

@@ -167,6 +167,24 @@ def test_plain_scripts_below_a_shell_script_restart_together(submit):
     assert batch.results() == submit("bash bind.sh bash train.sh", 1, 2).finish().results()
 
 
+def test_a_set_up_that_refuses_its_first_start_costs_no_restart(submit):
+    batch = submit("zrun --max-restarts 0 python train.py guarded", 1, 2).finish()
+
+    assert causes(batch.job.verdict) == [("refusal", None)]
+    assert batch.steps() == list(range(1, 101))
+    assert sorted(file.name for file in batch.folder.glob("out*/*")) == ["config.json", "initial.pt"]
+    assert (batch.folder / "table-0").read_text() == "start\nstart\n"
+    assert len(set(re.findall(r"task 0 has (\d+) cores", batch.log))) == 1
+
+
+def test_tasks_that_skip_finished_work_do_it_once(submit):
+    batch = submit("zrun bash -c 'python train.py evaluate; true'", 1, 2).finish()
+
+    assert causes(batch.job.verdict) == [("refusal", None)]
+    assert sorted(re.findall(r"task (\d) evaluates", batch.log)) == ["0", "1"]
+    assert [file.read_text() for file in batch.folder.glob("results-*")] == ["done", "done"]
+
+
 def test_tasks_that_join_no_common_group_stay_independent(submit):
     batch = submit("zrun python train.py alone", 1, 2).finish()
 

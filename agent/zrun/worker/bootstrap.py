@@ -7,19 +7,16 @@ Without an agent's environment variables, the script runs unmonitored.
 
 import atexit
 import contextlib
-import gc
 import importlib
-import io
 import os
 import signal
-import stat
 import sys
 import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks.layers import layers_in_use
@@ -41,11 +38,18 @@ from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker.command.host import Host
 from zrun.worker.script import load_module, load_script, without_our_frames
 from zrun.worker.spawned import admission
-from zrun.worker.startup import descriptors, import_record, launcher_variables, output, script_globals, seeds
+from zrun.worker.startup import (
+    descriptors,
+    import_record,
+    launcher_variables,
+    open_files,
+    output,
+    script_globals,
+    seeds,
+)
 
 _QUICK_FLUSH_S: Final = 0.1
 _SLOW_FLUSH_S: Final = 1.0
-_BUFFERED: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
 
 
 def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | None = None) -> None:
@@ -257,16 +261,6 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
 
 def _start_flush() -> threading.Thread:
     """Flush on a new thread, because a file system may not respond. Raises RuntimeError at the thread limit."""
-    thread = threading.Thread(target=_flush_all, name="zrun-open-files", daemon=True)
+    thread = threading.Thread(target=open_files.flush_all, name="zrun-open-files", daemon=True)
     thread.start()
     return thread
-
-
-def _flush_all() -> None:
-    """Flush all open files, since zrun may not wait for a failed rank's teardown. Exit handlers may still write."""
-    # Avoid isinstance, which reads __class__ and makes some lazy torch objects import large modules.
-    files: list[Any] = [candidate for candidate in gc.get_objects() if type(candidate) in _BUFFERED]
-    for file in files:
-        with contextlib.suppress(Exception):  # closed, or a full disk
-            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # a pipe or socket could block
-                file.flush()

@@ -2,6 +2,7 @@
 
 import argparse
 import itertools
+import json
 import os
 import shutil
 import sys
@@ -365,3 +366,44 @@ def test_another_rank_reports_its_changes_to_the_agent_since_its_output_may_be_h
     renamed, returned = attempt.of(RankEventKind.WARNING, "message")
     assert renamed.startswith(f"renamed {OUT.absolute()} to out.aside-")
     assert returned.endswith(f"are back in {OUT.absolute()}")
+
+
+@pytest.fixture
+def joined_task(restart, monkeypatch):
+    """The first attempt of a task of srun, whose first start has left a folder and a file."""
+    write("out/config.json", "first")
+    write("out/initial.pt", "first")
+    write("lock", "first")
+    write("list", json.dumps([str(Path(name).resolve()) for name in ("out", "out/config.json", "lock")]))
+    monkeypatch.setenv(env.TASK, "1")
+    monkeypatch.setenv(env.TASK_FOLDERS, "list")
+    return restart(1, "")
+
+
+@pytest.mark.usefixtures("joined_task")
+@pytest.mark.parametrize("error", [GUARD, FileExistsError(17, "File exists", "lock"), AssertionError(), None])
+def test_what_a_task_has_left_at_its_first_start_is_earlier_output(restart, error):
+    assert is_retried(error)
+    second = restart(2, REFUSAL)
+    assert not any(Path(name).exists() for name in ("out", "lock"))
+
+    write("out/config.json", "second")
+    write("lock", "second")
+    second.train()
+    assert contents() == {"out/config.json": b"second", "out/initial.pt": b"first", "lock": b"second"}
+
+
+@pytest.mark.usefixtures("joined_task")
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (None, False),
+        (SystemExit(3), False),
+        (AssertionError(), False),
+        (FileNotFoundError(2, "No such file", "data/train.bin"), False),
+        (FileNotFoundError(2, "No such file", "out/last.pt"), True),
+    ],
+)
+def test_past_its_group_a_task_is_retried_only_for_a_file_that_its_folder_lacks(monkeypatch, error, expected):
+    monkeypatch.delenv(env.TASK_FOLDERS)
+    assert is_retried(error) == expected

@@ -5,7 +5,6 @@ import probe
 # isort: split
 import os
 import sys
-from pathlib import Path
 
 import torch
 
@@ -15,7 +14,6 @@ rank = int(os.environ["SLURM_PROCID"])
 size = int(os.environ["SLURM_NTASKS"])
 if rank == 0:
     print("connecting", flush=True)
-    Path("output").mkdir()
 torch.distributed.init_process_group("gloo", sys.argv[1], rank=rank, world_size=size)
 for name in DIFFERENT_IN_ANY_TWO_JOBS:
     del os.environ[f"SLURM_{name}"]

@@ -36,7 +36,7 @@ from zrun.watch.process.script_children import has_group_or_session
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.worker import reexec
-from zrun.worker.command import launchers, stand_in, task_folders
+from zrun.worker.command import launchers, stand_in
 from zrun.worker.spawned.lightning import OwnRanks
 from zrun.worker.startup import own_group
 
@@ -76,7 +76,6 @@ class Host:
         with Guard("the take-over of launches", self._rank.warn):
             if self._told:
                 self._open_folder()
-            task_folders.allow_again()
             launchers.before_launch.append(self._refuse_per_rank)
             launchers.watch(str(Path.cwd()), arguments)
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):

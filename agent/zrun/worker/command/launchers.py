@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import dropwhile
 from pathlib import Path
@@ -24,12 +25,13 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host import procfs
-from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import armed_rank
 from zrun.worker.command import stand_in, task_folders, tasks
 from zrun.worker.command.earlier_launches import may_resume_launch
+from zrun.worker.startup import open_files
 
 if TYPE_CHECKING:
     from zrun.worker.spawned.lightning import OwnRanks
@@ -83,8 +85,10 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         "lightning-launcher": _hook_lightning,
     }
     if _is_one_of_tasks():
-        installers["srun-tasks"] = _hook_tasks
+        installers["srun-tasks"] = partial(_hook_tasks, os.sched_getaffinity(0))
         installers["task-folders"] = task_folders.record
+    elif env.get(env.TASK_FOLDERS):
+        installers["srun-tasks"] = _hook_joined_task
     if is_watching:
         return
     for name, install in installers.items():
@@ -399,6 +403,8 @@ def _become_stand_in(options: list[str], inherited: dict[str, str], *, is_task: 
     )
     words = stand_in.command_for(request, command)
     stand_in.flush_streams()
+    for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(timer, 0)  # it would outlast the script's handler, and kill the stand-in
     os.chdir(workdir)
     os.execve(words[0], words, variables | {env.INHERITED: json.dumps(inherited)})  # noqa: S606 - zrun's own script
 
@@ -436,20 +442,29 @@ def _is_one_of_tasks() -> bool:
     return folder is not None and folder.context().slurm_step == variables.get("SLURM_STEP_ID")
 
 
-def _hook_tasks(hooks: Patches) -> None:
+def _hook_tasks(cores: set[int], hooks: Patches) -> None:
     is_first_group = True
 
     def new_group(group_size: int, group_rank: int, _ranks: Any, _backend: Any, store: Any, *_: Any, **__: Any) -> None:
         nonlocal is_first_group
         if is_first_group and (folder := CommandFolder.from_env()):
             is_first_group = False
-            _join_tasks(folder, store, group_rank, group_size)
+            _join_tasks(folder, store, group_rank, group_size, cores)
 
     hooks.observe("_new_process_group_helper", new_group, Guard("the joining of srun's tasks", _warn))
 
 
-def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int) -> None:
-    """Does not return if the group's members become one job."""
+def _hook_joined_task(hooks: Patches) -> None:
+    """Note when the script has come as far as its first start. See task_folders.py."""
+
+    def new_group(*_: Any, **__: Any) -> None:
+        env.drop(env.TASK_FOLDERS)
+
+    hooks.observe("_new_process_group_helper", new_group, Guard("the joining of srun's tasks", _warn))
+
+
+def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: set[int]) -> None:
+    """Does not return if the group's members become one job. The script has begun with these `cores`."""
     variables = _start[0].variables
     if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
         return
@@ -469,6 +484,10 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int) -> None
             print(f"zrun: the script runs again from its first line, because {why}; {switch}", file=sys.stderr)
         options = ["--nproc-per-node=1", f"--nnodes={size}", f"--node-rank={rank}"]
         options += [f"--master-addr={store.host}", f"--master-port={store.port}"]
+
+        open_files.flush_all()  # the second start may take a file that exists for written
+        with suppress(OSError):
+            os.sched_setaffinity(0, cores)  # a script that takes its share of them must not divide that share again
         _become_stand_in(options, task_folders.hand_over(folder.path), is_task=True)
     elif decision != tasks.NOT_TASKS and rank == 0:
         _warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
@@ -485,16 +504,20 @@ def _describe_task(folder: CommandFolder) -> tasks.Task:
         runs=context.runs,
         own_folder=str(Path(context.runs, context.job)) if context.job else context.workdir,
         has_token=any(context.own_variables.get(name) for name in (env.TOKEN, env.TOKEN_FILE)),
-        objection=_find_objection(),
+        objection=_find_objection(context),
     )
 
 
-def _find_objection() -> str:
+def _find_objection(context: CommandContext) -> str:
     """Return why this process cannot run its script again as a task's rank, or ""."""
     arguments, workdir, _ = _start[0]
     is_worker = os.getpid() != _watching_pid or sys.modules["multiprocessing"].parent_process() is not None
     if is_worker or any(ranks.were_added for ranks in own_ranks):
         return tasks.NOT_TASKS
+    if context.fields.get("observe"):
+        return "zrun only observes, and so does not run their script again"
+    if sys.modules["multiprocessing"].active_children():
+        return "their script has started processes, which would then run twice"
 
     script = next(iter(_program(arguments)), "")
     if script != "-m" and not os.path.isfile(Path(workdir, script)):  # noqa: PTH113 - code may be too long for a name

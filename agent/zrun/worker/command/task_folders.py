@@ -1,65 +1,50 @@
-"""Keeps `os.makedirs(output)` from failing when a task of srun runs its script a second time.
+"""Records the files and folders that a task of srun creates before it starts again.
 
-Tasks that join into one job start again from their first line (tasks.py), and find the folders of their first start. So
-those folders are recorded, and each may be created once more without FileExistsError. This applies only to the task's
-first rank: after a fault, a script may take an existing folder as the sign to resume.
+Tasks that join into one job run their script a second time (tasks.py), and it may refuse what its first start has left.
+So the job gets a list of those paths, and treats them as its earlier output (restart/script_saves/earlier_output).
+ZRUN_TASK_FOLDERS names that list in a rank, until the script has come as far as its first start.
 """
 
 import json
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.hooks import patches
 from zrun.core.hooks.patches import Patches
 
-_MOST: Final = 1000
-"""The most folders that are recorded, because a task that joins no group keeps the hook for good."""
-_created: Final[list[str]] = []
+_MOST: Final = 10_000
+"""The most paths that are looked at, because a task that joins no group keeps the hook for good."""
+_was_new: Final[dict[str, bool]] = {}
 
 
 def record(hooks: Patches) -> None:
-    """Begin to record the folders that this process creates."""
+    """Begin to record the paths that this process creates."""
+    hooks.listen(_note)
 
-    def mkdir(original: Callable[..., None], /, path: Any, *args: Any, **kwargs: Any) -> None:
-        original(path, *args, **kwargs)
-        if len(_created) < _MOST and kwargs.get("dir_fd") is None:
-            _created.append(_absolute(path))
 
-    hooks.around("mkdir", mkdir)
+def _note(event: str, arguments: tuple[Any, ...]) -> None:
+    if len(_was_new) >= _MOST or (event == "open" and not arguments[2] & os.O_CREAT):
+        return
+
+    name = arguments[1] if event == "os.rename" else arguments[0]
+    with suppress(TypeError, ValueError, OSError):  # a descriptor, or a name that the operation itself will reject
+        path = str(Path(os.fsdecode(name)).absolute())
+        if path not in _was_new and "__pycache__" not in path:
+            _was_new[path] = not os.path.lexists(path)
 
 
 def hand_over(private_folder: Path) -> dict[str, str]:
     """Return the variables for the rank. Never raises, because the other tasks are starting again."""
+    places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
+    zruns_folders = tuple(f"{os.path.realpath(place)}/" for place in (private_folder, *places))
     file = private_folder / f"folders-{os.getpid()}.json"
+
     with suppress(OSError):
-        file.write_text(json.dumps(_created))
+        looked_at = _was_new.copy()  # another thread may be writing
+        paths = [Path(path) for path, was_new in looked_at.items() if was_new and os.path.lexists(path)]
+        real_paths = [str(path.resolve()) for path in paths if not path.is_symlink()]
+        file.write_text(json.dumps([path for path in real_paths if not path.startswith(zruns_folders)]))
         return {env.TASK_FOLDERS: str(file)}
     return {}
-
-
-def allow_again() -> None:
-    """Let the script create each recorded folder once more. Call in a rank before its script."""
-    file = Path(env.get(env.TASK_FOLDERS))
-    if not file.is_file():
-        return
-    folders = set(json.loads(file.read_text()))
-    file.unlink()
-
-    def mkdir(original: Callable[..., None], /, path: Any, *args: Any, **kwargs: Any) -> None:
-        try:
-            original(path, *args, **kwargs)
-        except FileExistsError:
-            if _absolute(path) not in folders:
-                raise
-        folders.discard(_absolute(path))
-
-    if folders and (hooks := patches.acquire("task-folders")):
-        hooks.around("mkdir", mkdir)
-
-
-def _absolute(path: Any) -> str:
-    return str(Path(os.fsdecode(path)).absolute())

@@ -1090,7 +1090,7 @@ _LAUNCHERS: Final = (
         ("os",),
         None,
         "a task of `srun` that starts again fails if it demands that its output folder is new",
-        (Hook("mkdir", "Lets such a task create each folder of its first start once more"),),
+        _hooks("open os.mkdir os.rename", "Records what such a task creates at its first start", Kind.AUDIT),
         needs=("srun-tasks",),
     ),
     Feature(

@@ -38,7 +38,7 @@ def place_of(folder: Path, ledger: Ledger) -> Path:
 
 
 def set_aside(folder: Path, ledger: Ledger) -> bool:
-    """Rename `folder` unless another rank was first, and return whether this one has. Raises OSError."""
+    """Rename a folder or a file unless another rank was first, and return whether this one has. Raises OSError."""
     place = place_of(folder, ledger)
     record = {"path": str(folder), "place": str(place), "node": ledger.node_dir.name}
     with _turn(ledger):
@@ -49,7 +49,7 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
         ledger.append(_ASIDE, **record)
         if not ledger.is_written:
             raise OSError("zrun cannot record that in the run directory")
-        if os.path.lexists(place) or not kept_files.is_folder(folder):
+        if os.path.lexists(place) or folder.is_symlink() or not folder.exists():
             return False
         folder.rename(place)
         return True

@@ -2,6 +2,9 @@
 
 Many scripts refuse to start if their output folder exists, which it does after a restart. zrun then *sets the folder
 aside*: it renames it for the next attempt's set-up, and moves its files back before the training.
+
+The tasks of srun have run their set-up once before their job's first attempt. What that has left counts as earlier
+output too, and may include single files.
 """
 
 import os
@@ -26,7 +29,7 @@ from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import own_errors
-from zrun.restart.script_saves.earlier_output import retries
+from zrun.restart.script_saves.earlier_output import first_start, retries
 from zrun.restart.script_saves.earlier_output.own_folders import CREATED, OwnFolders
 from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
@@ -72,6 +75,7 @@ class EarlierOutput:
         self._entries = entries
         self._handover = handover
         self._checkpoints = checkpoints
+        self._has_passed_before = any(entry["event"] in _PASSED for entry in entries)
 
         self._failures = [
             entry for entry in entries if entry["event"] == _FAILED and entry["attempt"] == rank.attempt - 1
@@ -120,7 +124,8 @@ class EarlierOutput:
     # Before the script
 
     def recover(self) -> None:
-        """Put back what a killed attempt has left aside."""
+        """Put back what a killed attempt has left aside, and note what a task's first start has left."""
+        first_start.record(self._ledger)
         for place, folder in output_folders.left_aside(self._ledger).items():
             if place != output_folders.place_of(folder, self._ledger):
                 self._put_back(place, folder, lambda _: False)
@@ -184,8 +189,15 @@ class EarlierOutput:
 
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
         """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
-        if self.is_over or not self._has_failed_by_itself(error):
+        if self.is_over:
             return self._refusal
+        if not (self._has_passed_before or first_start.may_have_caused(error, self._ledger)):
+            if self.is_aside:  # the tasks have done their work without a step
+                self.set_up_passed()
+            return None
+        if not self._has_failed_by_itself(error):
+            return None
+
         succeeded = error is None or not report.exit_code_of(error)
         if progress.workers_have_stepped() or (succeeded and self._had_nothing_to_do(progress)):
             self.set_up_passed()
@@ -195,6 +207,8 @@ class EarlierOutput:
         failure = self._describe(
             error, progress, is_exit=succeeded or (error is not None and report.is_own_exit(error))
         )
+        if not self._has_passed_before and self._state.stage is RetryStage.PLAIN:
+            self._state = RetryState(RetryStage.SUSPECTED)  # the job has had no fault, so this must cost no restart
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
@@ -217,12 +231,12 @@ class EarlierOutput:
         return self._refusal
 
     def _has_failed_by_itself(self, error: BaseException | None) -> bool:
-        """Whether a set-up that once passed has ended, and the cause is no stop, nothing outside it, and not zrun."""
+        """Whether the cause of the script's end is no stop, nothing outside it, and not zrun."""
         if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
             return False
-        if error is not None and (isinstance(error, KeyboardInterrupt | MemoryError | ZrunError) or _is_outside(error)):
+        if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
             return False
-        return any(entry["event"] in _PASSED for entry in self._entries)
+        return error is None or not _is_outside(error)
 
     def _had_nothing_to_do(self, progress: ScriptProgress) -> bool:
         """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
@@ -234,9 +248,11 @@ class EarlierOutput:
         named: frozenset[Path] = frozenset()
         likely: frozenset[Path] = frozenset()
         with suppress(OSError):  # a folder that cannot be checked is not moved
-            folders = OwnFolders(self._entries)
+            folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
             named = folders.named_by(" ".join(map(_summary, errors)))
             likely = frozenset() if named or self.is_aside else folders.likely(sys.argv[1:])
+            if named and not (self._has_passed_before or self.is_aside):
+                named |= folders.likely(sys.argv[1:])  # or a folder per task might take an attempt per task
 
         handover = self._handover
         by_zrun = self._rank.settings.resume != "never" and any(entry["event"] == "training" for entry in self._entries)

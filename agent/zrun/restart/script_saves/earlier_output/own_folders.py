@@ -26,7 +26,9 @@ class OwnFolders:
     folder, the ledger must know every folder in it too. All methods may raise OSError.
     """
 
-    def __init__(self, entries: Sequence[Entry]) -> None:
+    def __init__(self, entries: Sequence[Entry], of_first_start: frozenset[Path] = frozenset()) -> None:
+        """`of_first_start` is what srun's tasks have created before the job. A file among that counts as a folder."""
+        self._of_first_start = of_first_start
         self._saved = set(history.replay(entries))
         self._whole = _paths(entries, "saved", "saving", "extra-save")
         """A framework's checkpoints, whose parts need no check."""
@@ -34,10 +36,11 @@ class OwnFolders:
         self._outputs = self._saved | self._whole | _paths(entries, "made") | {path.resolve() for path in trainings}
 
         paths = _paths(entries, CREATED, "written") | _paths(entries, "moved", key="target") | self._outputs
-        self._known = {ancestor for path in paths for ancestor in (path, *path.parents)}
+        self._known = {ancestor for path in paths | of_first_start for ancestor in (path, *path.parents)}
 
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
-        self._created = {path for path in _paths(entries, CREATED) if is_folder(path) and not _holds(path, in_use)}
+        created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, of_first_start)}
+        self._created = {path for path in created if not _holds(path, in_use)}
 
     def named_by(self, text: str) -> frozenset[Path]:
         """Return the job's own folders that an error's `text` names."""
@@ -54,6 +57,7 @@ class OwnFolders:
             folder for folder in self._created - their_parents if self._is_own(folder, strict=True)
         )
         nearby = {folder for folder in own_folders if folder in named_folders or folder.is_relative_to(Path.cwd())}
+        nearby |= self._of_first_start
         return frozenset(
             folder
             for folder in own_folders
@@ -99,6 +103,9 @@ def _outermost(folders: Iterable[Path]) -> frozenset[Path]:
 
 
 def _is_small(folder: Path) -> bool:
+    if folder.is_file():
+        return folder.stat().st_size <= _SMALL_BYTES
+
     total = 0
     for path in folder.rglob("*"):
         total += path.lstat().st_size
