@@ -78,6 +78,7 @@ class Attempt:
         self.ranks = ranks
         self.disks = _output_dirs(paths, spec)
 
+        # A rank's steps can also be read from its printed lines: the logs feed `steps`, and the monitor reads it.
         steps = LogSteps(spec.watchdog.log_pattern)
         try:
             self.heartbeats = HeartbeatMonitor(paths.shm_dir, ranks, time.monotonic(), steps)
@@ -140,6 +141,7 @@ class Attempt:
         if group is not None and group not in self.group_heartbeats:
             self.group_heartbeats[group] = HeartbeatMonitor(shm_dir, [], time.monotonic(), LogSteps(None))
         monitor = self.heartbeats if group is None else self.group_heartbeats[group]
+        # A script that starts a group was itself launched as rank 0.
         block = heartbeat_path(shm_dir, 0) if block_name is None else shm_dir / block_name
         monitor.add_rank(rank, block, time.monotonic())
         monitor.activity.storage_may_block = self.heartbeats.activity.storage_may_block
@@ -198,10 +200,11 @@ class Attempt:
         return {"oom": oom, "full_disks": disks, "shortages": self.growth.shortages(rank)}
 
     def write_order(self, ask: StopProposal, within_s: float, why: str) -> None:
+        """Write a request to stop or save into every rank's heartbeat block."""
         self.heartbeats.write_order(ask, time.time() + within_s, why)
 
     def _resample_suspects(self, living: Sequence[WorkerRecord]) -> None:
-        """Resample the stacks of suspected ranks that have made no progress since their last sample."""
+        """Take new stacks of suspected ranks that have made no progress. A stack that changes is a sign of work."""
         due = self.watched.stack_activity.due(
             {worker.rank: worker.heartbeat for worker in living if worker.heartbeat is not None}, time.monotonic()
         )
@@ -222,6 +225,7 @@ class Attempt:
             return
 
         beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
+        # The list stays empty unless every rank is still before its first step.
         ranks = []
         if not self.reported_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
             working = self.watched.working()
@@ -234,15 +238,17 @@ class Attempt:
             self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
 
     async def _name_idle_ranks(self, targets: list[DumpTarget]) -> None:
+        """Tell `idle_start` where each rank stands: at a line of the user's code, or else in a library's function."""
         with contextlib.suppress(OSError):
             stacks = TakenStacks({target.worker.rank: await stack_of(target) for target in targets})
-            users = users_code(self._spec)
-            lines = monitor_stacks.user_lines(stacks, users, Path(self._spec.workdir))
-            calls = monitor_stacks.library_calls(stacks, users, in_torch=True)
+            user_code = users_code(self._spec)
+            lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
+            calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)
             self.idle_start.name(calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()})
 
     def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
         """Prepare for a dump of these ranks' stacks, and return what is needed to take each."""
+        # Polling brings the ranks' last lines up to date. The work of dumping must not count as their activity.
         self.logs.poll()
         self.watched.activity.expect_dumps(time.monotonic())
         return [

@@ -67,6 +67,7 @@ class HostMemory:
         self._limits = Limits()
         self._held = dict.fromkeys(Use, 0)
         self._recent = deque([self._held], int(_RECENT_S / READ_S))
+        """The values of `_held` in the last _RECENT_S, for the report of an OOM kill."""
 
         self._given_up: dict[Use, str] = {}
         """The reason for each use that was given up and has not come back."""
@@ -78,8 +79,10 @@ class HostMemory:
         self._allocation = slurm_allocation()
         """The bytes of memory that Slurm has granted, or 0."""
         self._processes: list[int] = []
+        """The pids of the agent and its descendants, as of `_listed_at`."""
         self._read_at = self._listed_at = self._updated_at = float("-inf")
         self._free = 0
+        """The node's free bytes at the last update."""
         self._freeing: asyncio.Task[None] | None = None
 
     def limit(self, use: Use) -> int:
@@ -149,6 +152,8 @@ class HostMemory:
         return abs(read_memory().free - self._free) >= _MOVED_BYTES
 
     def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
+        """Measure each use, get new limits from the budget, and start to empty the files that it gives up."""
+        # The shim holds all snapshot files open. Those of other nodes' ranks are the mirrors.
         files: dict[Use, list[str]] = {Use.SNAPSHOTS: [], Use.MIRRORS: []}
         for rank, paths in list_snapshot_files(f"/proc/{shim_pid}/fd" if shim_pid else "").items():
             files[Use.SNAPSHOTS if rank in self._own_ranks else Use.MIRRORS] += paths.values()
@@ -165,21 +170,24 @@ class HostMemory:
         self._updated_at = now
         self._free = memory.free
 
-        sizes = [private_memory(pid) or 0 for pid in standbys]
-        self._standby_bytes = max([self._standby_bytes, *sizes])  # some may still be importing
+        standby_sizes = [private_memory(pid) or 0 for pid in standbys]
+        self._standby_bytes = max([self._standby_bytes, *standby_sizes])  # some may still be importing
         held = self._held = {use: max(before[use], after[use]) for use in files} | {
             Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
-            Use.STANDBYS: sum(sizes),
+            Use.STANDBYS: sum(standby_sizes),
         }
-        in_files = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
-        self.zruns = ZrunMemory(sum(held.values()), in_files if _are_in_shm(files) else 0)
+        file_bytes = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
+        self.zruns = ZrunMemory(sum(held.values()), file_bytes if _are_in_shm(files) else 0)
 
         plan = state.record.plan
+        # Siblings are other nodes of the job that run on this host, and so share its memory.
         nodes = 1 + len(plan.siblings()) if plan is not None else 1
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it
-            memory = min(memory, self._read_allocation(in_files, nodes, now))
+            # `min` picks the reading with less free memory.
+            memory = min(memory, self._read_allocation(file_bytes, nodes, now))
 
         if ranks_bytes is not None:
+            # The staging copy is in the ranks' processes, but it is zrun's.
             ranks_bytes = max(0, ranks_bytes - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
         state_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
@@ -198,7 +206,7 @@ class HostMemory:
         if unwanted and (self._freeing is None or self._freeing.done()):
             self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
 
-    def _read_allocation(self, in_files: int, nodes: int, now: float) -> Memory:
+    def _read_allocation(self, file_bytes: int, nodes: int, now: float) -> Memory:
         """Estimate what is left of a Slurm allocation that no cgroup enforces.
 
         Pages that forked processes share count once for each of them, as in Slurm's own accounting. Each of the host's
@@ -207,7 +215,7 @@ class HostMemory:
         if now >= self._listed_at + _LIST_S:
             self._listed_at = now
             self._processes = [os.getpid(), *descendants(os.getpid())]
-        used = in_files + sum(private_memory(pid) or 0 for pid in self._processes)
+        used = file_bytes + sum(private_memory(pid) or 0 for pid in self._processes)
         return Memory(max(0, self._allocation - nodes * used), self._allocation)
 
     def _announce(self, node: str) -> None:
@@ -218,10 +226,12 @@ class HostMemory:
                 self._given_up[use] = limits.why
                 self._warn(f"{limits.why}: {node} gives up {_CONSEQUENCES[use]}")
             elif use not in limits.given_up and self._held[use] > limits.negligible:
+                # The use has come back, so giving it up again deserves a new warning.
                 self._given_up.pop(use, None)
 
 
 def _private_memory_of_ranks(state: NodeState) -> int | None:
+    """Return the ranks' total in bytes, or None unless all of them are running and can be measured."""
     if state.doing is not Doing.RUNNING:
         return None
     sizes = [private_memory(worker.pid) if worker.alive else None for worker in state.record.workers.values()]
@@ -231,6 +241,7 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
 def _are_in_shm(files: dict[Use, list[str]]) -> bool:
     """Whether the snapshots' files are in /dev/shm, as on a system without memfd."""
     with suppress(OSError):
+        # All files are of one kind, so the first one decides.
         for path in files[Use.SNAPSHOTS][:1] + files[Use.MIRRORS][:1]:
             return Path(path).readlink().is_relative_to(SHM)
     return False

@@ -178,6 +178,7 @@ class Agent:
         self.boot = new_incarnation_id()
         self._log = log.bind(node=self.node, boot=self.boot)
 
+        # The jobs, and what the reports say about the node
         self._jobs: dict[str, JobRunner] = {}
         self._orders: dict[str, JobOrder] = {}
         self._lease_s = 3.0
@@ -190,6 +191,7 @@ class Agent:
         self._networks: dict[str, str] = {}
         self._keepalives = KeepaliveThread()
 
+        # The connection to the coordinator
         credential = Credential(config.token_path, self.node)
         self._credential = credential
         token = (lambda: config.given_token) if config.given_token else credential.token
@@ -204,6 +206,7 @@ class Agent:
         )
         self._client.fixed_address = config.url is not None
 
+        # Checks and services that run beside the jobs
         self._health = HealthCheck()
         self._hardware = HardwareMonitor(self._client.changed)
         self._node_checks: dict[asyncio.Task[None], str] = {}
@@ -211,11 +214,14 @@ class Agent:
         self._replicator = SnapshotReplicator(self._reachability.memory)
         self._notices = NoticeReader(self.node, config.notice_file)
         self._replies: list[Up] = []
+        """Answers to the coordinator's requests, which go out with the next report."""
         self._alive = LivenessFile(config.alive_file)
 
+        # How this node was started
         self._command = NodeCommand.from_env()
         """Set if this node has joined through a torchrun-style command of its own, which waits for this agent."""
         self._patience_s = self._command.patience_s if self._command else math.inf
+        """How long an idle agent waits for the coordinator, counted from its last message at `_heard_at`."""
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
         self._shares_allocation = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
@@ -224,6 +230,7 @@ class Agent:
         self._referral = Referral(*config.refer) if config.refer else None
         """Tells nodes that join through `--master-port` where the coordinator listens."""
 
+        # The shutdown
         self._shutdown_deadline: float | None = None
         self._term_at = 0.0
         self._gave_up_on_coordinator = False
@@ -231,8 +238,10 @@ class Agent:
         self._is_first_node_replaced = False
         """Whether a new first node has taken over, with a coordinator that knows nothing of this agent's attempt."""
         self._link: asyncio.Task[None] | None = None
+        """The task that runs the connection to the coordinator."""
         self._exit_reason: str | None = None
         self._leaving_why = ""
+        """The reason that a scheduler has given for the SIGTERM, if any."""
         self._idle_since: float | None = None
         self._exit = Exit.DONE
         self._tasks: set[asyncio.Task[None]] = set()
@@ -265,6 +274,7 @@ class Agent:
         return self._exit
 
     def _is_steady(self) -> bool:
+        """Whether the loop may poll less often, because all jobs just train and the coordinator answers."""
         if not self._jobs or self._shutdown_deadline is not None or not self._client.connected:
             return False
         is_in_touch = has_ample_lease(self._reachability.reach.quiet_s, self._lease_s)
@@ -303,7 +313,10 @@ class Agent:
             self.end("the first node was replaced")  # the node's command joins again
 
     def _refer_joining_nodes(self) -> None:
-        """Hold the store's port only while no attempt is ordered or alive. Call before an order is applied."""
+        """Between attempts, listen on the store's port and tell joining nodes where the coordinator is.
+
+        Call this before an order is applied too, so that the port is free again for the ranks.
+        """
         if self._referral is None:
             return
         ordered = any(order.run is not None or order.release for order in self._orders.values())
@@ -351,6 +364,7 @@ class Agent:
         the agent then stops the ranks, so that their state can be written.
         """
         quiet_s = self._reachability.reach.quiet_s
+        # DECIDE is the fraction of a lease after which a node gives up on a silent coordinator.
         is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
         is_quiet = quiet_s >= _QUIET_S
         for job in self._jobs.values():
@@ -393,6 +407,7 @@ class Agent:
             return False
         if self._exit_reason is not None:
             return True
+        # Another node may still have to fetch a snapshot from this one, in order to write it to disk.
         has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
         if has_needed_snapshot and not self._gave_up_on_coordinator:
             return False
@@ -476,6 +491,7 @@ class Agent:
                 for config in jobs:
                     self._apply_job_config(config)
 
+            # A request for a profile travels as a Stacks message with a third field.
             case Stacks(job, into, None) if job in self._jobs:
                 self._spawn(self._jobs[job].stacks(into))
             case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
@@ -547,8 +563,10 @@ class Agent:
                 task.cancel()
 
     def _apply_order(self, order: Order) -> None:
+        # An order with another `boot` was meant for an earlier agent on this node.
         if order.boot != self.boot or self._is_first_node_replaced:
             return
+        # An order also acknowledges a report, which renews the lease even if the order itself is outdated.
         self._reachability.reach.tick(time.monotonic())
         self._reachability.reach.acked(order.acked)
         if order.serial < self._order_serial:
@@ -567,6 +585,7 @@ class Agent:
         self._client.changed()
 
     def _apply_job_config(self, config: JobConfig) -> None:
+        """Create the job's runner, or update its settings."""
         if self._command is not None and not self._command.is_for(config):
             if config.job in self._jobs:
                 self._leave_for_new_first_node()
@@ -574,7 +593,7 @@ class Agent:
                 self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
 
-        config = config.merge_binary()
+        config = config.merge_binary()  # variables that are not UTF-8 have travelled in separate fields
         if self._command is not None:
             config = self._command.apply(config)
         if self._own_env is not None:
@@ -604,6 +623,7 @@ class Agent:
             return
 
         self._jobs[config.job] = job
+        # The job's order may have arrived before its config.
         if config.job in self._orders:
             job.apply_order(self._orders[config.job], self._lease_s)
 
@@ -633,6 +653,7 @@ class Agent:
             quiet_s=self._reachability.reach.quiet_s,
         )
 
+        # Once this report is acknowledged, the lease counts from now.
         self._reachability.reach.tick(time.monotonic())
         self._reachability.reach.sent(self._serial)
 

@@ -65,6 +65,7 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
         if state.shim_ready:
             state.spare_requested = True
             state.out.append(PrepareSpare(order.spare, "this node is a spare"))
+        # The shim starts the standbys, so they are requested on a later call, once it is ready.
         else:
             state.shim_requested = True
             state.out.append(EnsureShim("a spare node needs standbys"))

@@ -48,6 +48,7 @@ class AgentStalled:
     """The agent was unresponsive for so long that the shim began killing the workers at time `unix`."""
 
     stood_s: float
+    """How long the agent was unresponsive."""
     unix: float
 
 
@@ -73,11 +74,14 @@ class SpecChanged:
 
 @dataclass(frozen=True, slots=True)
 class HostMemoryChanged:
-    """The memory budget has changed its answer about standbys, or about freeing memory, which a launch waits for."""
+    """The memory budget has changed a decision that affects standbys or the next launch."""
 
     standbys_fit: bool = True
+    """Whether there is room to start standbys."""
     standbys_given_up: bool = False
+    """Whether existing standbys must end, because training needs their memory."""
     freeing: bool = False
+    """Whether zrun is still freeing memory. A launch waits for that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +135,7 @@ class RankExited:
     last_lines: list[str]
     oom: bool = False
     after: PostMortem = NOTHING_FOUND
+    """What the agent found just after the exit, such as full disks or the stack of a crash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +182,7 @@ class MemberJoined:
     rank: int
     pid: int
     is_script: bool = False
+    """Whether the process is the script itself, and not one of its children."""
 
 
 @dataclass(frozen=True, slots=True)

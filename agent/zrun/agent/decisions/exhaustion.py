@@ -30,7 +30,7 @@ _SYMPTOMS: Final = {
 _KILLED: Final = re.compile(r"SIGKILL|killed by signal: Killed|exited unexpectedly")
 """A kill that the kernel has not counted as an OOM kill may still be for memory: by Slurm, earlyoom or systemd-oomd."""
 _DISGUISED: Final = frozenset({Resource.OPEN_FILES, Resource.SHM, Resource.ADDRESS_SPACE, Resource.MAPPINGS})
-"""A lack of these fails a call, which libraries turn into any error. A worker that cannot send its batch even hangs."""
+"""A lack of these resources can look like any error, or like a hang if a loader worker cannot send its batch."""
 
 
 class Shortages(TypedDict, total=False):
@@ -93,6 +93,7 @@ def _explains(growth: Growth, failure: Failure) -> bool:
         return False
     if growth.exhausted and growth.resource in _DISGUISED:
         return True
+    # The next two signs count only if zrun did not end the rank itself.
     if failure.kind is FailureKind.ENDED_BY_US:
         return False
     if growth.exhausted and growth.resource is Resource.HOST_MEMORY and _KILLED.search(_text_of(failure)):
@@ -101,5 +102,6 @@ def _explains(growth: Growth, failure: Failure) -> bool:
 
 
 def _text_of(failure: Failure) -> str:
+    """Return the text to search for symptoms: the exception, or else the signal and the end of the rank's output."""
     parts = [failure.exception, failure.message] if failure.exception else [failure.signal, *failure.last_lines[-8:]]
     return " ".join(filter(None, parts))

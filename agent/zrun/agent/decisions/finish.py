@@ -11,7 +11,9 @@ The first half of this file computes these times. The second half has the `drive
 machine calls after every event. Avoiding false alarms matters more than speed here, because many scripts let rank 0
 write files long after the others have exited.
 
-`exit_s` is the job's `watchdog.exit`: how long an idle process may outlive its script.
+`exit_s` is the job's `watchdog.exit`: how long an idle process may outlive its script. A *worker* is the record of one
+rank, and `worker.early` marks its exit as premature. `state.failures(failing=False)` lists only definite failures,
+without the exceptions that a script may still catch. `state.observing` means that the job runs under `--observe`.
 """
 
 import math
@@ -44,8 +46,13 @@ def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[F
 
     For a prompt failure, root cause analysis decides later whether it was secondary.
     """
-    at = left.left_unix
-    if at is None or left.signalled_unix is not None or Flag.STOPPED_SAFE in left.flags or _all_steps_done(workers):
+    exited_unix = left.left_unix
+    if (
+        exited_unix is None
+        or left.signalled_unix is not None
+        or Flag.STOPPED_SAFE in left.flags
+        or _all_steps_done(workers)
+    ):
         return False
     # `over_unix` is set if the rank has announced the end of its script itself, so that `at` is exact. Below, rank -1
     # stands for the node, and an ECHO is an error that only reports a lost peer.
@@ -53,8 +60,8 @@ def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[F
     return any(
         failure.rank not in (-1, left.rank)
         and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}
-        and at - slack <= failure.at
-        and (failure.at <= at + WINDOW_S or weigh(failure) is Weight.ECHO)
+        and exited_unix - slack <= failure.at
+        and (failure.at <= exited_unix + WINDOW_S or weigh(failure) is Weight.ECHO)
         for failure in failures
     )
 
@@ -78,6 +85,7 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     others_are_exiting = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
     # Ranks with STOPS_AT_STEP save together, so they need each other even outside the script's collectives.
     may_end_alone = Flag.STOPS_AT_STEP not in ended.flags or others_are_exiting or _all_steps_done([ended, *alive])
+    # Only a rank that records its collectives shows in its heartbeat that it waits in one.
     waits_are_visible = all(Flag.RECORDER in worker.flags for worker in alive)
     if not waiting_since and may_end_alone and waits_are_visible:
         return math.inf  # independent ranks may exit at any time, and one may write files for hours
@@ -88,6 +96,7 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
 
+    # The script has finished and no rank is seen to wait. The short wait applies if others have begun a later step.
     last_step = 0
     if ended.heartbeat is not None:
         # Without a Session, the heartbeat shows the next step as soon as one completes.
@@ -165,12 +174,14 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
         return None
 
     record = state.record
+    # A rank that has raised gets more time for as long as it shows work, up to a limit.
     times = [
         min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
         for worker in record.living
         if worker.raised_at is not None
     ]
 
+    # The time for a save counts from the deadline for the ranks' snapshots after the fault.
     save_deadline = (record.snapshot_until or state.now) + LONGEST_SAVE_S
     for worker in (*record.living, *record.living_children):
         heartbeat = worker.heartbeat
@@ -212,6 +223,7 @@ def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
     if not state.observing and (any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)):
         return True
 
+    # Otherwise the group fails only with the script, and only if it is the group whose ranks are being reported.
     failure = failure_of(group.script, state.node, job_failing=False, why="")
     if failure is None or group is not state.record.spawned:
         return False
@@ -227,7 +239,9 @@ def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
 def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
     """Warn of the first rank that failed in a group whose script has carried on regardless."""
     failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.casualties]
+    # A death by signal sorts before any exception, because the peers' exceptions usually follow from it.
     first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
+    # If the script has ended some ranks itself, the others' errors about a lost peer are to be expected.
     if first is None or (group.sent_signals and weigh(first) is Weight.ECHO):
         return
     outcome = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
@@ -238,6 +252,7 @@ def drive_phase(state: NodeState) -> None:
     """Move to FAILED if a rank has failed, or to RUNNING once all have started."""
     for worker, at in unwind_deadlines(state):
         if state.now >= at:  # do not wait for cleanup code, which may be blocked
+            # The candidate is the exception in flight. As the error report, it makes the rank count as failed.
             worker.error_report = worker.candidate
 
     if state.doing in (*ACTIVE_STATES, Doing.FAILED):
@@ -278,15 +293,17 @@ def _mark_premature_exits(state: NodeState) -> None:
 def drive_end_of_ranks(state: NodeState) -> None:
     """After all ranks have exited, kill torchrun and any leftovers, and only then report FINISHED."""
     record = state.record
-    linger = linger_at(state)
-    if linger is not None and state.now >= linger:
+    kill_at = linger_at(state)
+    if kill_at is not None and state.now >= kill_at:
         _end_lingering(state)
-    elif linger is not None and not record.linger_dump_requested and state.now >= linger - state.exit_s + EXIT_S:
+    elif kill_at is not None and not record.linger_dump_requested and state.now >= kill_at - state.exit_s + EXIT_S:
+        # The ranks have been idle for the default timeout, EXIT_S, but this job waits longer.
         record.warn(
             f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
             f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
         )
 
+    # `swept` is set once the kill and the cleanup have finished.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
         state.kill("all ranks have ended")
     if state.doing in ACTIVE_STATES and record.all_ended and record.swept:
@@ -298,6 +315,7 @@ def _end_lingering(state: NodeState) -> None:
     record = state.record
     if not record.linger_dump_requested:
         record.linger_dump_requested = True
+        # 0 means that these stacks belong to no incident.
         state.out.append(Collect(0, "the script finished but the process did not exit"))
         return
 

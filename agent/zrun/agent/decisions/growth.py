@@ -100,12 +100,13 @@ class _Watched:
             return
         track.add(sample.at, sample.step, reading.used, reading.room)
         for holder in {*self.shares, *reading.shares}:
+            # A holder's share has no limit of its own, so its room is given as 0.
             self.shares.setdefault(holder, Track()).add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
 
-    def is_stuck_at_limit(self, point: int, final: int) -> bool:
+    def is_stuck_at_limit(self, point: int, final_used: int) -> bool:
         """Whether all growth was over at this point. A process may then swap, retry or hang long before it fails."""
         limit = self.latest.limit
-        return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final - _NO_GROWTH * limit
+        return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final_used - _NO_GROWTH * limit
 
 
 class GrowthDetector:
@@ -121,6 +122,7 @@ class GrowthDetector:
     def __init__(self, node: str) -> None:
         self._node = node
         self._watched: dict[tuple[Resource, Holder | None], _Watched] = {}
+        """The history of each limit. The holder in the key is None for a limit of the whole node."""
         self._pids: dict[Holder, int] = {}
         self._training = False
         self._warned: set[Resource] = set()
@@ -157,13 +159,15 @@ class GrowthDetector:
         last = len(track.times) - 1
         least_growth = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
         for trend in track.trends(last, _WARN_PARTS, least_growth):
+            # The second estimate is the lower one if the window had peaks, such as evaluations, which will recur.
             room = min(track.room[last], trend.first_room - trend.taken)
+            # Growth that flattens out is probably a cache that fills.
             if trend.to_come < _OVERSHOOT * track.room[last]:
                 return None  # shorter windows show less of the curve
 
-            is_free = trend.room_per_s < _LEAST_COST * trend.per_s
+            costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
             is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
-            if is_brief or is_free or not _spans_steps(track, trend):
+            if is_brief or costs_no_room or not _spans_steps(track, trend):
                 continue
 
             growth = self._describe(watched, trend, room, _WARN_PARTS)
@@ -187,17 +191,17 @@ class GrowthDetector:
         # Take the recent point with the least room, and then go back to where the growth first reached the limit.
         last = min(reversed(recent), key=track.room.__getitem__)
         room = track.room[last]
-        final = track.used[last]
-        while last and watched.is_stuck_at_limit(last - 1, final):
+        final_used = track.used[last]
+        while last and watched.is_stuck_at_limit(last - 1, final_used):
             last -= 1
 
         for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
             outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
             if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
                 # The last of the room may have gone between two samples.
-                unseen = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
+                unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
                 growth = self._describe(watched, trend, room, _BLAME_PARTS)
-                return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unseen))
+                return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unsampled_growth))
         return None
 
     def _describe(self, watched: _Watched, trend: Trend, room: float, parts: int) -> Growth:
@@ -219,7 +223,10 @@ class GrowthDetector:
 
 
 def _find_growers(shares: Mapping[Holder, Track], trend: Trend, parts: int) -> list[Holder]:
-    """Return the holder that has grown the most, and those like it. Return none if they explain too little."""
+    """Return the holder that has grown the most, and those of its role that have grown at least half as much.
+
+    Return an empty list if all holders together explain too little of the trend.
+    """
     rises = {holder: track.rise(trend.began, trend.ended, parts) for holder, track in shares.items()}
     if sum(rises.values()) < BLAME_SHARE * trend.taken:
         return []
@@ -235,12 +242,13 @@ def _spans_steps(track: Track, trend: Trend) -> bool:
 
 
 def _was_as_high_before(track: Track, trend: Trend) -> bool:
-    """Whether an earlier epoch came about as far, and then started over."""
+    """Whether the use was about as high before this trend, as when loader workers fill up anew in each epoch."""
     earlier = max(track.used[: trend.first], default=0)
     return earlier >= track.used[trend.last] - trend.taken / 5
 
 
 def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:
+    """Return how long the remaining steps take at the window's pace, or infinity if their number is unknown."""
     step = track.steps[trend.last]
     if total_steps < step:
         return float("inf")

@@ -67,10 +67,11 @@ class Reading:
     limit: int
     """The size of the node's memory, or of the cgroup or the Slurm allocation if that has less left."""
     held: Mapping[Use, int]
+    """What zrun holds now, for each use."""
     ranks: int | None = None
     """What the ranks use themselves. None unless all are alive, because a dead one's memory is freed gradually."""
     snapshot: int = 0
-    """The size of one snapshot. Room for two is kept from the less valuable uses."""
+    """The size of one snapshot. The less valuable uses must leave room for two snapshots."""
     state: int = 0
     """What a save of the script may copy to this node, or 0 until a rank has captured the state."""
     nodes: int = 1
@@ -87,7 +88,7 @@ class Limits:
     negligible: int = 0
     """Any use may hold this much."""
     for_state: int = 0
-    """The largest consolidated state that these limits leave room for. Ranks know its size before the agent does."""
+    """The largest save of the script, in bytes, that fits beside these limits. Ranks learn its size first."""
 
 
 class MemoryBudget:
@@ -99,8 +100,9 @@ class MemoryBudget:
         self._setup_peaks: dict[int, int] = {}
         self._ranks_peak = self._save_bytes = 0
         self._stuck_at: dict[Use, tuple[float, int]] = {}
-        """For each use that is given up: when it counts as stuck unless it holds less than this many bytes."""
+        """(deadline, bytes) for each given-up use. It is stuck if it still holds that much after the deadline."""
         self._shortage_pool = 0
+        """The pool at the latest shortage. Until `_shortage_until`, new allocations must fit into that pool too."""
         self._shortage_until = float("-inf")
 
     def record_setup(self, local_rank: int, size: int) -> None:
@@ -114,13 +116,14 @@ class MemoryBudget:
         negligible = int(_NEGLIGIBLE_SHARE * self._ranks_peak)
         reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes
         self._save_bytes = reading.state or self._save_bytes
-        state = self._save_bytes // reading.nodes
+        save_bytes = self._save_bytes // reading.nodes
 
         pool = reading.free // reading.nodes + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
+        # What zrun may keep depends on the current pool, and what it may allocate on the lowest recent one.
         lowest_pool = min(pool, self._shortage_pool) if now < self._shortage_until else pool
         # How much more than now the ranks will need during the set-up after a restart.
-        for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
+        extra_for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
 
         allowed: dict[Use, int] = {}
         given_up: list[Use] = []
@@ -132,24 +135,25 @@ class MemoryBudget:
         for use in Use:
             held = reading.held.get(use, 0)
             usable = pool - sum(reading.held[other] for other in stuck - {use})
-            to_keep = _keepable(usable, reserve) - kept
-            to_grow = _allocatable(lowest_pool, reserve, state) - planned
+            keep_limit = _keepable(usable, reserve) - kept
+            allocation_limit = _allocatable(lowest_pool, reserve, save_bytes) - planned
 
-            if not why and held > max(negligible, to_keep):
+            if not why and held > max(negligible, keep_limit):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
                 self._shortage_pool = lowest_pool
                 self._shortage_until = now + REMEMBER_S
 
             if use in _OUTLIVE_RANKS:
-                to_grow = min(to_grow, _allocatable(lowest_pool - for_setup, reserve) - lasting)
-            crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - for_setup, reserve) - lasting
-            if why or (crowds_setup and for_setup and held > negligible):
+                allocation_limit = min(allocation_limit, _allocatable(lowest_pool - extra_for_setup, reserve) - lasting)
+            # A use that fits now must still be freed if the ranks' next set-up would not fit beside it.
+            crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - extra_for_setup, reserve) - lasting
+            if why or (crowds_setup and extra_for_setup and held > negligible):
                 allowed[use] = negligible
                 if held > negligible:
                     given_up.append(use)
                 continue
 
-            allowed[use] = max(held, negligible, int(to_grow))
+            allowed[use] = max(held, negligible, int(allocation_limit))
             expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
             kept += held
             planned += expected
@@ -159,7 +163,8 @@ class MemoryBudget:
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
-        unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, state)
+        # A save of the script can use whatever is left after twice the reserve and all that zrun may allocate.
+        unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, save_bytes)
         for_state = max(self._save_bytes, reading.nodes * int(unallocated))
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 

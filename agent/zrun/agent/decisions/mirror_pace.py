@@ -11,15 +11,15 @@ from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 
 _SYNC_INTERVAL_S: Final = 1.0
 _LONGEST_COPY_S: Final = 300.0
-"""A slower mirror would make every other fault cost more than it saves at the loss of a node."""
+"""Snapshots wait for the copy. A longer wait would lose more steps at ordinary faults than a mirror saves."""
 _TRIAL_S: Final = 30.0
 """A copy runs for this long before its rate is judged."""
 _SLOW_RETRY_S: Final = 600.0
 _MEMORY_RETRY_S: Final = 30.0
 _SEALING_S: Final = 30.0
-"""How long the ranks wait for a copy to begin. The neighbour must first seal its snapshot."""
+"""How long the ranks wait for a copy to begin. The neighbour must first seal its snapshot, which completes it."""
 _REPORT_AFTER_S: Final = 10.0
-"""Every attempt lacks a mirror for a moment."""
+"""A missing mirror is reported only after this long, because every attempt lacks one for a moment."""
 
 
 class MirrorPace:
@@ -44,10 +44,12 @@ class MirrorPace:
         self.sync_at = -math.inf
         """When to look for a new snapshot on the neighbour."""
         self._local_steps: deque[int] = deque(maxlen=len(SNAPSHOT_SLOTS))
+        """The steps of the snapshots that this node's own ranks hold, the newest last."""
         self._snapshot_at = -math.inf
         self._mirrored_step: int | None = None
         self._copying_since: float | None = None
         self._rested_at = -math.inf
+        """When the link's rest after the latest copy ends."""
         self._missing_since: float | None = None
         self._failure = ""
 
@@ -108,6 +110,7 @@ class MirrorPace:
             return 0.0
 
         rest_s = max(0.0, self._rested_at - now)
+        # If the copy of the newest step has not begun yet, the ranks wait for the sync that will find it.
         is_behind = self._mirrored_step != self._local_steps[-1]
         if is_behind and now < max(self._snapshot_at, self._rested_at) + _SEALING_S:
             return rest_s + _SYNC_INTERVAL_S

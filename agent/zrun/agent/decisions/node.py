@@ -66,10 +66,12 @@ class NodeMachine:
         if state.collecting:
             due.append(state.collect_until)
         elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
+            # Before SIGTERM, the next deadline is the end of the stop's current stage. After SIGTERM, it is the kill.
             due.append(record.ending_until if record.termed_at is None else record.kill_at)
         if record.setup_until is not None and state.doing == Doing.SETUP:
             due.append(record.setup_until)
         if record.lost_launch is not None:
+            # A launch that could not reach the rendezvous store fails then, unless a new port arrives.
             due.append(record.lost_until)
 
         waits = (
@@ -154,6 +156,7 @@ class NodeMachine:
             case e.HostMemoryChanged():
                 state.host_memory = event
             case e.GpusReady(attempt):
+                # The answer may be a late one, for an earlier attempt.
                 state.record.gpus_ready |= attempt == state.record.attempt
             case e.SharedDirChecked(attempt, problem):
                 if attempt == state.record.attempt:
@@ -223,6 +226,7 @@ class NodeMachine:
     def _launch_refused(self, failure: Failure) -> None:
         state = self.state
         record = self.state.record
+        # The refusal answers a request for either the shim or torchrun, so neither is pending now.
         state.shim_requested = record.torchrun = False
         if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
             state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
@@ -235,6 +239,7 @@ class NodeMachine:
     def _order_received(self, order: JobOrder) -> None:
         self.state.order = order
         if order.run is None:
+            # Only an attempt after `seen` is ever started, so a delayed order cannot start this one any more.
             self.state.seen = max(self.state.seen, order.attempt)
         elif order.run.attempt == self.state.record.attempt and order.run != self.state.record.plan:
             start.plan_changed(self.state, order.run)
@@ -255,7 +260,7 @@ class NodeMachine:
                 self._signalled([worker.rank for worker in state.record.living], event.unix)
                 cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
                 state.record.node_failure = Failure(
-                    rank=-1,
+                    rank=-1,  # the node itself
                     node=state.node,
                     kind=FailureKind.NODE,
                     at=event.unix,
@@ -304,6 +309,7 @@ class NodeMachine:
             worker.record_heartbeat(heartbeat)
             if Flag.FINISHED in heartbeat.flags and worker.finished_at is None:
                 worker.finished_at = state.now
+            # A SIGTERM that zrun has not sent is a preemption.
             if Flag.TERM_SEEN in heartbeat.flags and worker.signalled_unix is None and record.termed_at is None:
                 state.term_seen = True
 
@@ -315,6 +321,7 @@ class NodeMachine:
                 worker.signalled_unix = unix
 
     def _collect_ended(self, event: e.CollectEnded) -> None:
+        """Store what each rank's stack has shown, and mark the collection as done."""
         state = self.state
         incident = event.incident
         for rank, worker in state.record.ranks.items():
@@ -332,6 +339,7 @@ class NodeMachine:
             state.collecting = 0
 
     def _cleanup_finished(self) -> None:
+        """Record that the job's processes are gone. That completes a stop, or clears the way for a relaunch."""
         state = self.state
         record = self.state.record
         record.killing = False
@@ -342,6 +350,7 @@ class NodeMachine:
         for worker in (*record.workers.values(), *record.living_children):
             if worker.alive:  # the shim never saw this rank start, or missed its exit
                 worker.ended_at = state.now
+                # An exit at or after zrun's signal counts as zrun's doing, and not as a cause of failure.
                 worker.signalled_unix = worker.signalled_unix or 0.0
                 worker.ended_unix = max(worker.ended_unix, worker.signalled_unix)
 

@@ -101,6 +101,7 @@ class PartitionDetector:
         self._sent: dict[int, tuple[float, float]] = {}
         """When each report was sent, by serial number: on the `elapsed` clock, and in monotonic time."""
         self._peers: dict[tuple[str, str], _Peer] = {}
+        """The peers that have replied during this outage, by (job, node name)."""
         self._lease_s = 0.0
         """The length of the lease, as of the peers' last reply."""
         self._leaving_since = math.inf
@@ -158,12 +159,15 @@ class PartitionDetector:
         return self._monotonic_now - self._contact_monotonic >= DECIDE * lease_s
 
     def lease_began(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> float:
-        """Return the monotonic start of the lease. No lease runs out while all peers confirm a coordinator outage."""
-        away = (
+        """Return the monotonic start of the lease. No lease runs out while all peers confirm a coordinator outage.
+
+        `joint_at` is the monotonic time of the ranks' last collective with all `peers`, which renews the lease too.
+        """
+        coordinator_is_away = (
             self.quiet_s >= CONCLUSIVE_FRACTION * lease_s
             and self._assess_outage(job, peers, lease_s).reading is Connectivity.COORDINATOR_AWAY
         )
-        if away:
+        if coordinator_is_away:
             return self._monotonic_now
         if peers:
             return max(self._contact_monotonic, joint_at)
@@ -184,6 +188,7 @@ class PartitionDetector:
         return outage
 
     def begin_leaving(self) -> None:
+        """Record that this node has just been told to shut down."""
         self._leaving_since = self.elapsed
 
     @property
@@ -193,7 +198,8 @@ class PartitionDetector:
     def describe_lost_save(self, job: str, peers: Sequence[str], joint_at: float) -> str:
         """Return why a node that is shutting down can expect no final save, or "".
 
-        It cannot if the coordinator, one of the peers and the collectives have all been silent since its notice.
+        That is so once the coordinator, one of the peers and the collectives have all been silent for LEAVING_S after
+        `begin_leaving`.
         """
         if min(self.elapsed - self._leaving_since, self.quiet_s, self._monotonic_now - joint_at) < LEAVING_S:
             return ""
@@ -204,6 +210,7 @@ class PartitionDetector:
         return ""
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
+        """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF."""
         silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"
         if not peers:
             return Assessment(Connectivity.CUT_OFF, f"{silence}, and this job may be moved (restart.fence: lease)")
@@ -211,12 +218,17 @@ class PartitionDetector:
             peer = self._peers.get((job, name))
             if peer is None or self.elapsed - peer.answered > PEER_TIMEOUT_FRACTION * lease_s:
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, nor has node {name}")
-            later = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
-            if later and peer.connected_since is not None and self._proves_partition(peer.connected_since, lease_s):
+            had_later_contact = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
+            if (
+                had_later_contact
+                and peer.connected_since is not None
+                and self._proves_partition(peer.connected_since, lease_s)
+            ):
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, but node {name} can reach it")
         return Assessment(Connectivity.COORDINATOR_AWAY, f"{silence}; it is also unreachable from {', '.join(peers)}")
 
     def _proves_partition(self, since: float, lease_s: float) -> bool:
         """Whether a peer's contact proves a partition: at once if it never lost contact, else after a grace period."""
+        # When a coordinator returns, the agents reconnect one by one, and a peer may merely be ahead of this node.
         never_lost_contact = since <= self._contact_elapsed
         return never_lost_contact or self.elapsed - since >= max(RETURN_S, DECIDE * lease_s)

@@ -56,6 +56,8 @@ class WorkerRecord:
     rank: int
     pid: int = 0
     heartbeat: HeartbeatState | None = None
+
+    # Exceptions, and the events that help to locate them
     error_report: RankEvent | None = None
     """The final error report."""
     candidate: RankEvent | None = None
@@ -72,16 +74,20 @@ class WorkerRecord:
     """The report of an exception that was later handled."""
     thread: RankEvent | None = None
     """The exception that ended a background thread."""
+
+    # What the rank has set up
     groups: set[int] = field(default_factory=set)
-    """The process groups it is a member of."""
+    """The numeric codes of the process groups that the rank is a member of."""
     whole_groups: set[int] = field(default_factory=set)
-    """Those that include every rank of the attempt."""
+    """The codes of the groups that include every rank of the attempt."""
     stages: set[int] = field(default_factory=set)
     """The pipeline stages that it runs."""
     sharded_modules: dict[int, str] = field(default_factory=dict)
     """The names of its FSDP modules, by their numbers in the heartbeat."""
     bound: list[int] = field(default_factory=list)
     """The inodes of the newest sockets that its Python code has bound."""
+
+    # The exit of its process
     summary_written: bool = False
     """Whether the exit summary has been appended to the rank's log."""
     ended_at: float | None = None
@@ -96,6 +102,8 @@ class WorkerRecord:
     """The scheduler's eviction notice, if any."""
     signalled_unix: float | None = None
     """When zrun first sent a terminating signal. Anything later is a consequence."""
+
+    # Clues to a hang, mostly from its latest stack
     where: str | None = None
     """The line of user code in the latest stack, if one was taken."""
     loader_where: str | None = None
@@ -108,6 +116,8 @@ class WorkerRecord:
     """The shortest timeout that the script has given a process group, and the libraries that created the group."""
     in_save: bool = False
     """Whether the latest stack showed a thread in the middle of a save."""
+
+    # How its script began and ended
     early: bool = False
     """Whether the rank exited with code 0 while others needed it."""
     over_unix: float | None = None
@@ -117,16 +127,19 @@ class WorkerRecord:
     restored_unix: float | None = None
     """When it had its state and could begin its first step."""
     restore_s: float | None = None
+    """How long it took to restore the state."""
     finished_at: float | None = None
     """When its heartbeat first showed that the script had ended with code 0."""
     raised_at: float | None = None
     """When its final error report arrived."""
     stopped_at: int | None = None
     """The step, not a time, at which it has obeyed a stop request."""
+
+    # Snapshots and measurements
     can_snapshot: bool = False
     """Whether the rank has memory for snapshots."""
     may_be_copying: bool = False
-    """Whether a snapshot may be under way: its training has begun, and it has not answered since."""
+    """Whether a snapshot may be under way: the rank takes snapshots, and has not reported that it has stopped."""
     measured: dict[str, Any] = field(default_factory=dict)
     """Measurements of the first steps; empty until reported."""
 
@@ -144,7 +157,8 @@ class WorkerRecord:
         return self.error_report or (None if self.catching else self.fresh_candidate())
 
     def record_group(self, note: RankEvent) -> None:
-        """Remember a process group's timeout if it is the script's own, which means the same as under torchrun."""
+        """Remember a new process group's timeout, if it is the script's own choice and the shortest so far."""
+        # `timeout_s` is the timeout in force, and `limit_s` the one that would apply under plain torchrun.
         seconds = float(note.get("timeout_s") or 0.0)
         if seconds and seconds == note.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
             self.own_timeout = (seconds, list(note.get("libraries") or []))
@@ -216,6 +230,7 @@ class WorkerRecord:
                 self.error_report = event
                 self.raised_at = now
             return
+        # An exception is identified by its time, `at`.
         if self.candidate is None or self.candidate.get("at") != event.get("at"):
             self.leaving_at = None
             self.catching = False
@@ -292,6 +307,7 @@ def _thread_error(worker: WorkerRecord) -> RankEvent | None:
     """Return a background thread's exception if the process then failed by itself, not by an external signal."""
     gave_up = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
     event = worker.if_current_step(worker.thread) if gave_up else None
+    # The thread's report says nothing about the exit code of the process.
     return None if event is None else {**event, "exit_code": None}
 
 
@@ -378,34 +394,36 @@ def _build_failure(
             batch = str(heartbeat.batch)
         phase = heartbeat.phase_name or heartbeat.phase.label
 
-    code = worker.exit_code
+    # The status after zrun's own kill says nothing. A rank without a status gets the code that its error implies.
+    exit_code = worker.exit_code
     signal = worker.signal
     if ended_by_us(worker):
-        code = signal = None
+        exit_code = signal = None
     if kind is FailureKind.EARLY:
-        code = 0  # even if the process had not exited yet
+        exit_code = 0  # even if the process had not exited yet
         signal = None
-    if code is None and signal is None and report:
-        code = report.get("exit_code") or (1 if report.get("exception") else None)
+    if exit_code is None and signal is None and report:
+        exit_code = report.get("exit_code") or (1 if report.get("exception") else None)
 
-    noticed = _describe_context(worker, report)
+    related_exception = _describe_context(worker, report)
     failure = Failure(
         rank=worker.rank,
         node=node,
         kind=kind,
         at=at,
-        exit_code=code,
+        exit_code=exit_code,
         signal=signal,
         exception=report.get("exception"),
         message=report.get("message") or message,
-        where=(worker.where if noticed else None) or report.get("where") or worker.where,
+        # After a handled exception or one in a thread, the latest stack shows best where the rank stands.
+        where=(worker.where if related_exception else None) or report.get("where") or worker.where,
         traceback=report.get("traceback") or worker.after.stack or None,
         step=report.get("step") or (heartbeat.step if heartbeat and heartbeat.step else None),
         batch=report.get("batch") or batch,
         phase=report.get("phase") or phase,
         collective=report.get("collective") or collective,
         pid=worker.pid or None,
-        noticed=noticed,
+        noticed=related_exception,
         last_lines=shorten_strings(worker.last_lines[-50:], LONGEST_LINE),
         peak_rss_bytes=worker.after.peak_rss_bytes or None,
         memory_limit_bytes=worker.after.memory_limit_bytes or None,
@@ -424,7 +442,7 @@ def _build_failure(
         data=report.get("data"),
         epoch=report.get("epoch"),
         boundary=report.get("boundary"),
-        measurements=_measurements(worker, report, uses_stack=bool(noticed or not report.get("where"))),
+        measurements=_measurements(worker, report, uses_stack=bool(related_exception or not report.get("where"))),
         outage=report.get("outage"),
     )
 

@@ -41,7 +41,7 @@ def track_snapshots(state: NodeState) -> None:
 
 
 def drive_persist(state: NodeState) -> None:
-    """Start the writer once for each request, and at most once after each attempt unasked. Called while idle."""
+    """On an idle node, start the writer for a new request, or once without a request if the snapshot is at risk."""
     record = state.record
     if record.write_until is not None and state.now >= record.write_until:
         cancel_write(state, "the time for it ran out")
@@ -50,6 +50,7 @@ def drive_persist(state: NodeState) -> None:
 
     if state.order.persist > state.persist_taken:
         state.persist_taken = state.order.persist
+        # The coordinator keeps the time for a write that it has ordered.
         record.write_until = None
         # A result with a step means that an earlier write has already produced the checkpoint.
         if record.write_result is not None and record.write_result.step:
@@ -75,6 +76,7 @@ def _describe_risk(state: NodeState) -> str:
 
     # The coordinator may wait a whole lease for another node, which is longer than a scheduler's notice.
     plan = state.record.plan
+    # `alone` is set if the node shuts down without a coordinator.
     if state.outlook.is_leaving and (state.alone is not None or (plan is not None and plan.nnodes > 1)):
         return "the node is shutting down"
     return ""
@@ -86,6 +88,7 @@ def _start_write(state: NodeState, why: str) -> None:
         record.is_writing = True
         state.out.append(PersistSnapshot(record.plan, why))
     else:
+        # The 0 is a placeholder for the request number, which `end_write` fills in.
         end_write(state, Persisted(0, error=f"the memory of {state.node} was lost"))
 
 

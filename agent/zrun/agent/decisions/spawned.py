@@ -28,6 +28,7 @@ STRANDED_S: Final = 30.0
 _COMMAND_S: Final = 2.0
 """A command of the script that has run this recently may have been `kill`. Linux does not tell who sent a signal."""
 _STOPS_WITHIN_S: Final = 1.0
+"""A rank may still write heartbeats for this long after the script has paused it."""
 _ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT"})
 _PAUSING_SIGNALS: Final = frozenset({"SIGSTOP", "SIGTSTP"})
 _OWN_SIGNALS: Final = frozenset({"SIGABRT", "SIGALRM", "SIGINT"})
@@ -52,6 +53,8 @@ class SpawnedGroup:
     members: dict[int, WorkerRecord] = field(default_factory=dict)
     left: set[int] = field(default_factory=set)
     """The ranks that have destroyed the group."""
+
+    # Evidence of who has ended or paused a member
     sent_signals: set[str] = field(default_factory=set)
     """The signals with which the script has ended any member."""
     other_signals: set[str] = field(default_factory=set)
@@ -69,6 +72,8 @@ class SpawnedGroup:
     commands_since_unix: float = 0.0
     commands_until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""
+
+    # Conclusions, which finish.py sets
     has_failed: bool = False
     """Whether the members' failures, and not the script's, explain the end of the attempt."""
     has_successor: bool = False
@@ -97,11 +102,13 @@ class SpawnedGroup:
 
     @property
     def ended_at(self) -> float | None:
+        """When the last child exited, or None until then."""
         if not self.children or any(child.alive for child in self.children):
             return None
         return max(child.ended_at or 0.0 for child in self.children)
 
     def awaits(self, rendezvous: str, size: int, rank: int) -> bool:
+        """Whether a process that joins with these values fills a free place in this group."""
         is_same = (rendezvous, size) == (self.rendezvous, self.size)
         return is_same and rank not in self.members and self.ended_at is None
 
@@ -155,6 +162,7 @@ class SpawnedGroup:
         """Decide who has ended a child. Once the script ends one, the others may crash in any way."""
         if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
             return
+        # SIGKILL is never such a crash: if the script has not sent it, someone else has.
         was_sent = child.signal in self.sent_signals | self.other_signals
         if was_sent or (self.sent_signals and child.signal != "SIGKILL"):
             return
@@ -171,6 +179,7 @@ class SpawnedGroup:
         active = self.active
         if self.sent_signals or not active or any(map(self._is_paused, active)):
             return True
+        # Ranks that all stand in a collective wait for each other, and not for work.
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return False
 
@@ -191,6 +200,7 @@ class SpawnedGroup:
 
     @property
     def _holds_up_script(self) -> bool:
+        """Whether the script cannot go on without this group: it is a member, or waits for its children."""
         return self.includes_script or Flag.AWAITS_CHILDREN in self.script.flags
 
     # Faults
@@ -245,6 +255,7 @@ def last_step(worker: WorkerRecord) -> int:
 
 
 def has_raised(worker: WorkerRecord) -> bool:
+    """Whether the rank has reported an exception that came before any signal from zrun."""
     report = worker.error_report
     if report is None or not report.get("exception"):
         return False

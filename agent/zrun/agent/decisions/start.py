@@ -36,12 +36,13 @@ STORE_ERRORS: Final = (
     "TCPStore",
     "client socket",
     "ping failed",
-    "Connection re",
+    "Connection re",  # refused or reset
     "Broken pipe",
 )
 
 
 def begin(state: NodeState, plan: LaunchPlan) -> None:
+    """Begin a new attempt: forget the last one's record, preemption signal and cleanup, and ensure a shim."""
     state.seen = plan.attempt
     state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
     state.term_seen = False
@@ -58,8 +59,8 @@ def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
     record = state.record
     before = record.plan
     record.plan = plan
-    moved = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
-    if moved and record.launches and state.doing == Doing.STARTING:
+    port_has_changed = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
+    if port_has_changed and record.launches and state.doing == Doing.STARTING:
         record.relaunching = True
         record.lost_launch = None
         state.kill(f"the store of attempt {record.attempt} moved to port {plan.master_port}")
@@ -90,6 +91,7 @@ def drive_lost(state: NodeState) -> None:
 def drive_start(state: NodeState) -> None:
     """Advance setup and launch. Called in SETUP and STARTING once the shim is ready."""
     record = state.record
+    # `state.setup` stays true until the setup commands have succeeded.
     if state.doing == Doing.SETUP and not state.setup:
         state.transition(Doing.STARTING)
     elif state.doing == Doing.SETUP and not record.setup_running:
@@ -127,7 +129,7 @@ def _drive_torchrun(state: NodeState) -> None:
 
     where = f", its store is at {plan.master_addr}:{plan.master_port}" if plan.node_rank else ""
     record.launches = record.launches + 1
-    record.torchrun = True
+    record.torchrun = True  # it counts as running until `torchrun_exited`
     record.relaunching = False
     state.out.append(StartTorchrun(plan, record.launches, f"attempt {record.attempt}{where}"))
 
@@ -166,7 +168,7 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         message = f"{message}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
 
     failure = Failure(
-        rank=-1,
+        rank=-1,  # the node itself
         node=state.node,
         code=ErrorCode.STORE_LOST if lost_store else "",
         kind=kind,

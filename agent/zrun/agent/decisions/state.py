@@ -58,6 +58,7 @@ class AttemptRecord:
     workers: dict[int, WorkerRecord] = field(default_factory=dict)
     """One entry per local rank, created at launch."""
 
+    # The start (start.py)
     setup_running: bool = False
     setup_until: float | None = None
     """The setup deadline; None if there is none or it has already fired."""
@@ -77,6 +78,7 @@ class AttemptRecord:
     """A launch that could not reach the store. It becomes a failure at `lost_until` unless the port changes."""
     lost_until: float = 0.0
 
+    # Failures
     node_failure: Failure | None = None
     """A failure of the node, launch or setup rather than of a rank."""
     cut_off: str = ""
@@ -85,6 +87,7 @@ class AttemptRecord:
     """The scheduler's eviction notice, if any."""
     failed_at: float | None = None
 
+    # The end (stop.py, finish.py)
     ending: Ending | None = None
     """How the ranks are being stopped: by a save, SIGTERM or SIGKILL. They have until `ending_until` for it."""
     ending_since: float = 0.0
@@ -100,11 +103,13 @@ class AttemptRecord:
     """Whether stacks were requested of processes that stay alive after their script has finished."""
     linger_dump_done: bool = False
 
+    # Requests to stop or save at a common step
     ask: StopProposal | None = None
     """The latest request to stop or save. The ranks read it from the *control block* in their heartbeat block."""
     sequence: int = 0
     """The number of that request, by which the ranks acknowledge it."""
     saving: bool = False
+    """Whether a requested save is under way."""
     common: CommonAnswer | None = None
     """This node's latest reply in the negotiation of a common step."""
     common_taken: int = 0
@@ -112,13 +117,18 @@ class AttemptRecord:
     saved_at: int | None = None
     """The step, not a time, of the latest requested save."""
 
+    # What the ranks have reported about their resume
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str = ""
+    """The kind of storage that the state came from, such as memory or disk."""
     resume_verified: bool | None = None
+    """Whether every check has found the restored weights equal to the saved ones; None before the first check."""
     resume_agreed: set[str] = field(default_factory=set)
     skipped: list[dict[str, str]] = field(default_factory=list)
     """The `path` and `reason` of each save that the resume has passed over."""
+
+    # What they have reported about their training and its saves
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
@@ -135,14 +145,18 @@ class AttemptRecord:
     """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
     warnings: list[str] = field(default_factory=list)
 
+    # Timers and timeouts
     abort_until: float | None = None
     """Set once the ranks were asked to abort their communicators."""
     collective_limit_s: float = 0.0
+    """The longest timeout that any process group would have under plain torchrun."""
     collective_timeout_s: float = 0.0
+    """The shortest timeout that is in force for any process group."""
     running_since: float | None = None
     snapshot_until: float | None = None
     """The deadline for ranks to finish their snapshots after a fault."""
 
+    # Writing the last snapshot to disk (snapshots.py)
     is_writing: bool = False
     """Whether the snapshot's writer is running, after this attempt's ranks have gone."""
     write_until: float | None = None
@@ -154,6 +168,7 @@ class AttemptRecord:
     group_count: int = 0
 
     def worker(self, rank: int) -> WorkerRecord:
+        """Return the rank's record, which is created on first use."""
         return self.workers.setdefault(rank, WorkerRecord(rank))
 
     @property
@@ -198,6 +213,7 @@ class AttemptRecord:
         return next(awaiting, self.group_count + 1)
 
     def add_member(self, event: MemberJoined, now: float) -> None:
+        """Add a process to a group that the script has started. The first member creates the group."""
         script = self.worker(0)
         if (earlier := self.child(event.pid)) is not None and earlier.alive:  # it has finished with its last group
             earlier.ended_at = now
@@ -234,6 +250,7 @@ class AttemptRecord:
 
     @property
     def all_seen(self) -> bool:
+        """Whether every rank's process has been found, or has ended."""
         return bool(self.workers) and all(worker.pid or not worker.alive for worker in self.workers.values())
 
     @property
@@ -285,6 +302,7 @@ class AttemptRecord:
         done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
         if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
             # C++ libraries may abort during interpreter teardown, when the script's work is already done.
+            # `lingered` makes the rank count as successful, whatever its exit status.
             worker.lingered = True
             self.warn(f"rank {event.rank}: {event.signal} during interpreter teardown, after the script had succeeded")
 
@@ -306,6 +324,8 @@ class AttemptRecord:
         match note.get("kind"):
             case RankEventKind.ERROR_REPORT:
                 worker.record_error(note, now)
+            # An exception in flight, the `candidate`, is LEAVING once nothing can catch it. It is CAUGHT while an
+            # except clause runs, and HANDLED once the script has gone on.
             case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
                 worker.leaving_at = now
                 worker.catching = False
@@ -447,9 +467,9 @@ class AttemptRecord:
         self._end_save(self.script_save.step)
 
     def _take_pruned(self, note: RankEvent) -> None:
-        gone = [int(old) for old in note.get("pruned") or []]
-        self.pruned = [*(old for old in self.pruned if old not in gone), *gone][-MAX_PRUNED:]
-        self.checkpoints = [info for info in self.checkpoints if info.step not in gone]
+        deleted_steps = [int(old) for old in note.get("pruned") or []]
+        self.pruned = [*(old for old in self.pruned if old not in deleted_steps), *deleted_steps][-MAX_PRUNED:]
+        self.checkpoints = [info for info in self.checkpoints if info.step not in deleted_steps]
 
     def _take_checkpoint(self, note: RankEvent) -> None:
         step = int(cast("int", note["step"]))
@@ -467,7 +487,10 @@ class AttemptRecord:
         self._end_save(step)
 
     def _end_save(self, step: int, *, saved: bool = True) -> None:
-        """A requested save may be made after a later step, and may fail. The next request must be served anyway."""
+        """Close the open request for a save, if it was for this step or an earlier one.
+
+        A failed save closes it too, so that the next request can be served.
+        """
         ask = self.ask
         if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
             self.saved_at = step if saved else self.saved_at
@@ -479,7 +502,9 @@ class AttemptRecord:
 MIN_SETTLE_S: Final = 0.15
 """How long to wait after a failure: a rank's death is often seen after its peers' secondary errors."""
 KILLED_SETTLE_S: Final = 0.05
+"""The shorter wait that applies if the first failure is a death by signal."""
 SETTLE_S: Final = 1.0
+"""The longest wait, which applies while another rank's exception is still unwinding."""
 MAX_REMOVED: Final = 64
 
 TRANSITIONS: Final[dict[Doing, frozenset[Doing]]] = {
@@ -509,7 +534,9 @@ class NodeState:
         self.setup = setup
         """Whether this node must still run the job's setup commands."""
         self.exit_s = exit_s
+        """How long an idle process may outlive its script."""
         self.setup_s = setup_s
+        """The timeout of the setup commands."""
         self.standby_bytes = standby_bytes
         """The memory limit per standby; 0 disables standbys."""
 
@@ -535,11 +562,12 @@ class NodeState:
         self.collect_shortened = False
         """Whether the diagnostics deadline was shortened because a kill is pending."""
         self.collected = 0
+        """The latest incident whose collection has ended."""
 
         self.save_taken = 0
         """The number of the latest save request that was taken up. `persist_taken` is the same for snapshot writes."""
         self.snapshot: MemoryCopy | None = None
-        """The newest one that a local rank has taken in any attempt."""
+        """The newest snapshot that a local rank has taken in any attempt."""
         self.outlook = OutlookChanged()
         """The signs that this node may soon lose its allocation."""
         self.persist_taken = 0

@@ -30,9 +30,11 @@ from zrun.wire.report import Doing
 IDLE_TERM_S: Final = 5.0
 """Time from SIGTERM to SIGKILL if the order specifies none."""
 LAST_GRACE_S: Final = 1.0
+"""The least time from SIGTERM to SIGKILL, even if the stop's time is already up."""
 _LEFT_WAITING_S: Final = 30.0
 """How long ranks may wait for a peer that its signal handler has ended. torchrun gives ranks as long after a signal."""
 _OBEYS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
+"""A rank with either flag can save and stop at a requested step, or has already done so."""
 SAVE_WAIT_S: Final = 60.0
 """How long a rank waits at the save step for confirmation that all ranks have seen the request."""
 
@@ -59,9 +61,9 @@ def wanted_ending(state: NodeState) -> Ending | None:
         return Ending(End.KILL, 0.0, "the job is over")
     if order.ending is not None and order.attempt == record.attempt:
         return order.ending
-    ordered = order.run.attempt if order.run is not None else order.attempt
-    if ordered > record.attempt:
-        return Ending(End.KILL, 0.0, f"replaced by attempt {ordered}")
+    ordered_attempt = order.run.attempt if order.run is not None else order.attempt
+    if ordered_attempt > record.attempt:
+        return Ending(End.KILL, 0.0, f"replaced by attempt {ordered_attempt}")
     if order.run is None and order.ending is None and record.ending is None:
         return Ending(End.TERM, IDLE_TERM_S, order.why or "the coordinator requested a stop")
     return record.ending
@@ -79,6 +81,7 @@ def cut_off(state: NodeState, why: str, unix: float) -> None:
 
 
 def begin_ending(state: NodeState, ending: Ending) -> None:
+    """Adopt this ending. Its time starts over only if it begins at another stage than the previous ending."""
     record = state.record
     if record.ending is None or record.ending.how != ending.how:
         record.ending_since = state.now
@@ -100,12 +103,14 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     if ending.how == End.KILL or not living or _handlers_are_done(state):
         state.kill(ending.why)
     elif record.termed_at is not None:
+        # The ranks already have their signal. A newer order can bring the kill forward, but not delay it.
         record.kill_at = min(record.kill_at, max(record.ending_until, record.termed_at + LAST_GRACE_S))
         if state.now >= record.kill_at:
             state.kill(f"{ending.why} (alive {state.now - record.termed_at:.1f} s after TERM)")
     elif ending.how == End.SAVE and _can_stop_together(state, living) and state.now < record.ending_until:
-        stop = drive_common if state.has_peers else drive_stop
-        stop(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
+        # With several nodes, the step is negotiated through the coordinator.
+        negotiate_step = drive_common if state.has_peers else drive_stop
+        negotiate_step(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
         # `hold_s` has let the ranks reach a save of the script's own that was due.
         _term(state, living, ending)
@@ -117,7 +122,10 @@ def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
 
 
 def _handlers_are_done(state: NodeState) -> bool:
-    """Whether ranks that have their signal are out of time, or only wait for others that the handler has ended."""
+    """Whether all ranks have entered the script's signal handler, and waiting for them is of no more use.
+
+    That is so if the time is up, or if some ranks have exited and all others are stuck in a collective.
+    """
     record = state.record
     if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
         return False
@@ -131,24 +139,28 @@ def _handlers_are_done(state: NodeState) -> bool:
 def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     """Signal the ranks to end, and set the time at which they are killed."""
     record = state.record
-    rest = max(record.ending_until - state.now, LAST_GRACE_S)
+    grace_s = max(record.ending_until - state.now, LAST_GRACE_S)
     record.termed_at = state.now
-    record.kill_at = state.now + rest
+    record.kill_at = state.now + grace_s
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
-    state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
+    state.out.append(WriteControlBlocks(record.ask, grace_s, ending.why))
 
-    saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
-    name = "TERM" if saves else ending.signal
+    zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
+    signal_name = "TERM" if zrun_saves else ending.signal
     # WARNED means that the scheduler's warning signal has already reached a rank directly.
-    if name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
+    if signal_name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
         # Their handler must not run twice. SIGCONT does nothing, but makes their exit count as caused by zrun.
-        name = "CONT"
-    state.out.append(SignalRanks([worker.rank for worker in living], name, ending.why))
+        signal_name = "CONT"
+    state.out.append(SignalRanks([worker.rank for worker in living], signal_name, ending.why))
 
 
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
-    """On a single node, propose a step, and confirm it once all ranks have seen it, or raise it if one is past it."""
+    """Negotiate the common step on a single node.
+
+    The first call proposes a step. Later calls confirm the proposal once all ranks have acknowledged it, or propose a
+    later step if a rank is already past it. `record.ask` holds the current proposal.
+    """
     record = state.record
     positions = [
         RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
@@ -171,7 +183,7 @@ def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> N
 def drive_save(state: NodeState) -> None:
     """Carry out requested saves one at a time, ending with the latest request."""
     record = state.record
-    wanted = state.order.save if state.order else 0
+    latest_request = state.order.save if state.order else 0
     if state.doing != Doing.RUNNING or not _can_stop_together(state, list(record.workers.values())):
         return
     if state.has_peers:
@@ -179,8 +191,9 @@ def drive_save(state: NodeState) -> None:
             drive_common(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
         return
 
-    if wanted > state.save_taken and not record.saving:
-        state.save_taken = wanted
+    # Requests are numbered. Clearing `ask` makes `drive_stop` begin a new proposal.
+    if latest_request > state.save_taken and not record.saving:
+        state.save_taken = latest_request
         record.saving = True
         record.ask = None
     if record.saving:

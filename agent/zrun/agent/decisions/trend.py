@@ -30,6 +30,7 @@ class Trend(NamedTuple):
     began: float
     ended: float
     per_s: float
+    """How fast the amount has grown."""
     to_come: float
     """How much more it will grow if it keeps slowing down as it has; infinite if it does not slow down."""
     room_per_s: float
@@ -43,6 +44,7 @@ class Trend(NamedTuple):
 
     @property
     def taken(self) -> float:
+        """The growth over the whole window."""
         return self.per_s * self.lasted_s
 
 
@@ -55,6 +57,7 @@ class Track:
     """
 
     def __init__(self) -> None:
+        # Parallel lists, with one entry per point, the oldest first.
         self.times: list[float] = []
         self.steps: list[int] = []
         self.used: list[int] = []
@@ -110,10 +113,12 @@ class Track:
 
         part_s = (ended - began) / parts
         per_s = average / part_s
+        # Compare the most room in the first part with the most room in the last part.
         room_lost = max(self.room[first : bounds[1]]) - max(self.room[bounds[-2] : last + 1])
         room_per_s = room_lost / len(rises) / part_s
+        # Adding the growth so far to a point's room gives the room that it would have had at the window's beginning.
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
-        first_room = min(self.room[at] + per_s * (self.times[at] - began) for at in range(first, bounds[-2]))
+        first_room = min(self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2]))
         return Trend(
             first=first,
             last=last,
@@ -151,5 +156,6 @@ def _extrapolate(rises: list[int]) -> float:
     For example, rises of 8, 4, 2 and 1 have the ratio 1/2, and 1/2 + 1/4 + ... = 1 is still to come.
     """
     half = len(rises) // 2
+    # The ratio of one rise to the previous one, from two halves that begin `len(rises) - half` rises apart.
     ratio: float = (sum(rises[-half:]) / sum(rises[:half])) ** (1 / (len(rises) - half))
     return rises[-1] * ratio / (1 - ratio) if ratio < 1 else math.inf

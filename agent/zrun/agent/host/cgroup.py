@@ -25,6 +25,7 @@ class JobCgroup:
 
     def enter(self) -> None:
         """Move this process, and so its future children, into the group. Raises OSError."""
+        # The kernel reads pid 0 as the process that writes.
         (self.folder / "cgroup.procs").write_text("0")
 
     def take(self, pid: int) -> None:
@@ -80,29 +81,34 @@ def make(name: str) -> JobCgroup | None:
 def own_folders() -> list[Path]:
     """Return this process's cgroup directories in the usable hierarchies, v2 first."""
     mounts = [line.split() for line in read_or_empty(Path("/proc/self/mountinfo")).splitlines()]
+    # A line is like "7:pids:/user.slice" for cgroup v1, and "0::/user.slice" for v2.
     groups = [line.split(":", 2) for line in read_or_empty(Path("/proc/self/cgroup")).splitlines()]
     folders: list[Path] = []
     # cgroup v2 is listed without a controller's name.
-    for kind in ("", *V1_HIERARCHIES):
+    for controller in ("", *V1_HIERARCHIES):
         for _, controllers, path in groups:
-            if kind in controllers.split(","):
-                folders += [place for mount in mounts if (place := _locate_in_mount(mount, kind, path)) is not None]
+            if controller in controllers.split(","):
+                folders += [
+                    place for mount in mounts if (place := _locate_in_mount(mount, controller, path)) is not None
+                ]
     return list(dict.fromkeys(folders))
 
 
-def _locate_in_mount(mount: list[str], kind: str, path: str) -> Path | None:
+def _locate_in_mount(mount: list[str], controller: str, path: str) -> Path | None:
     """Return the directory of cgroup `path` in this mount, or None if the mount does not show it."""
     # In a line of mountinfo, "-" ends a variable number of optional fields.
     separator = mount.index("-")
-    root = mount[3]
-    point = mount[4]
+    mounted_cgroup = mount[3]
+    mount_point = mount[4]
     fstype = mount[separator + 1]
     options = mount[separator + 3]
 
-    fits = fstype == "cgroup" and kind in options.split(",") if kind else fstype == "cgroup2"
-    if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(root):
+    fits = fstype == "cgroup" and controller in options.split(",") if controller else fstype == "cgroup2"
+    # ".." appears in the path of a group outside this process's cgroup namespace.
+    if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(mounted_cgroup):
         return None
-    return Path(point.replace("\\040", " ")) / Path(path).relative_to(root)
+    # mountinfo writes a space as \040.
+    return Path(mount_point.replace("\\040", " ")) / Path(path).relative_to(mounted_cgroup)
 
 
 def _can_join(group: JobCgroup) -> bool:

@@ -67,6 +67,7 @@ class GpuMonitor:
             with contextlib.suppress(OSError):
                 async with child_process(READER, stdin=subprocess.PIPE) as child:
                     await self._follow(child)
+            # The reader has ended. Its readings would go stale, but a known problem must stay visible.
             if not self.sample.problems:
                 self._publish(GpuSample())
             await asyncio.sleep(RESPAWN_S)
@@ -82,18 +83,20 @@ class GpuMonitor:
         return {gpu.index: gpu.memory_used_bytes for gpu in self.sample.gpus}
 
     async def wait_for_release(self, baseline: Mapping[int, int]) -> list[int]:
-        """Wait until the GPUs in `baseline` use about that much memory again. Return those that do not in time."""
-        held: list[int] = []
+        """Wait until each GPU's used memory is back near its `baseline`, in bytes. Return the GPUs that time out."""
+        occupied_gpus: list[int] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_S):
                 while not self.sample.problem:
                     await self.refresh()
                     used = self.memory_used()
-                    held = [gpu for gpu, before in baseline.items() if used.get(gpu, 0) > before + _MEMORY_SLACK_BYTES]
-                    if not held:
+                    occupied_gpus = [
+                        gpu for gpu, before in baseline.items() if used.get(gpu, 0) > before + _MEMORY_SLACK_BYTES
+                    ]
+                    if not occupied_gpus:
                         break
                     await asyncio.sleep(_RELEASE_POLL_S)
-        return held
+        return occupied_gpus
 
     async def _follow(self, child: asyncio.subprocess.Process) -> None:
         self._requests = child.stdin
@@ -106,7 +109,7 @@ class GpuMonitor:
         finally:
             asking.cancel()
             self._requests = None
-            self._answered.set()
+            self._answered.set()  # wakes anyone who waits in `refresh`
 
     async def _ask_periodically(self) -> None:
         """A stuck reader is kept: it may be unkillable, and a replacement would block in the same call."""

@@ -42,7 +42,7 @@ def query(*options: str) -> list[str]:
 
 
 def installed() -> list[str]:
-    """Return one line per GPU or MIG instance. Slow."""
+    """Return one line per GPU or MIG instance, such as "GPU 0: NVIDIA H100 (UUID: GPU-5e1f...)". Slow."""
     return query("-L")
 
 
@@ -58,7 +58,7 @@ def count_visible(listing: Sequence[str], selection: str | None) -> int:
     selected: list[str] = []
     for entry in map(str.strip, selection.split(",")):
         if index := re.match(r"\+?(\d+)", entry):
-            matches = gpus[int(index[1]) :][:1]
+            matches = gpus[int(index[1]) :][:1]  # empty if there is no such index
         else:
             matches = [line for line in listing if entry.startswith(("GPU-", "MIG-")) and f"UUID: {entry}" in line]
         if len(matches) != 1:

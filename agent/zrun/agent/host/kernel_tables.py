@@ -38,6 +38,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 def reports_exit_status() -> bool:
     """Whether `ProcessStat.exit_status` can be trusted. gVisor always reports 0, which would hide a crash."""
     with subprocess.Popen([sys.executable, "-S", "-c", "raise SystemExit(7)"]) as probe:
+        # WNOWAIT leaves the process as a zombie, whose status /proc still shows.
         os.waitid(os.P_PID, probe.pid, os.WEXITED | os.WNOWAIT)
         stat = procfs.read_stat(probe.pid)
     return stat is not None and stat.exit_status != 0
@@ -122,8 +123,10 @@ class SystemVSegment:
     creator: int
     """The pid of the process that created it."""
     attached: int
+    """The number of its current attachments to processes."""
     uid: int
     changed: float
+    """The Unix time of its creation, or of the last change to its attributes."""
 
 
 def list_system_v() -> list[SystemVSegment]:

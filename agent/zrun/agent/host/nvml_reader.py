@@ -83,6 +83,7 @@ def _query(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _address(handle: Any) -> int | None:
+    """Return a key for a GPU. Its handles are ctypes pointers, which do not compare by value."""
     return ctypes.cast(handle, ctypes.c_void_p).value
 
 
@@ -94,6 +95,7 @@ class GpuReader:
         self._indices = [index for index in range(nvml.nvmlDeviceGetCount()) if _is_visible(index)]
         self._events = _query(nvml.nvmlEventSetCreate)
         self._by_address: dict[int | None, int] = {}
+        """Each GPU's index, by the address of its handle. An event names its GPU only by a handle."""
         self._ecc_counts: dict[int, int] = {}
         self._errors: dict[int, tuple[float, str]] = {}
         """For each GPU's latest error: until when it counts, and its text."""
@@ -156,6 +158,7 @@ class GpuReader:
 
         kind = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
         if (count := _query(nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)) is not None:
+            # The first count is only a baseline, so errors from before this process do not count.
             if count > self._ecc_counts.get(index, count):
                 self._record_error(index, "uncorrectable ECC error")
             self._ecc_counts[index] = count
@@ -173,11 +176,11 @@ def _find_throttling(handle: Any) -> str:
         reasons = _query(nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle) or 0
 
     clock = _query(nvml.nvmlDeviceGetClockInfo, handle, nvml.NVML_CLOCK_SM)
-    top = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
-    if not (clock and top and clock < _LOW_CLOCK * top):
+    top_clock = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
+    if not (clock and top_clock and clock < _LOW_CLOCK * top_clock):
         reasons &= ~_USUAL_REASONS
     reason = next((name for bit, name in _THROTTLE_REASONS.items() if reasons & bit), "")
-    return f"{reason}, {clock} of {top} MHz" if reason and clock and top else reason
+    return f"{reason}, {clock} of {top_clock} MHz" if reason and clock and top_clock else reason
 
 
 def _is_visible(index: int) -> bool:
@@ -201,10 +204,10 @@ def main() -> None:
         return
 
     while True:
-        asked = select.select([0], [], [], _EVENT_POLL_S)[0]
-        if asked and not os.read(0, 4096):
+        stdin_is_readable = select.select([0], [], [], _EVENT_POLL_S)[0]
+        if stdin_is_readable and not os.read(0, 4096):
             return
-        if reader.poll_events() or asked:
+        if reader.poll_events() or stdin_is_readable:
             print(json.dumps({"gpus": reader.read(), "throttled": reader.read_throttling()}), flush=True)
 
 

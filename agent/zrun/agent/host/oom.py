@@ -21,6 +21,7 @@ RESCAN_S: Final = 5.0
 WINDOW_S: Final = 2.0
 """Time allowed between the OOM kill and the exit. Large processes get more, according to FREES_BYTES_S."""
 FREES_BYTES_S: Final = 2 << 30
+"""The assumed rate at which the kernel frees a killed process's memory."""
 AHEAD_S: Final = 0.5
 """An exit may be timestamped this long before the poll that saw the counter rise."""
 _PROPAGATED_KILL_CODES: Final = (137, 247)
@@ -61,15 +62,18 @@ class MemoryWatch:
         self._cgroups = cgroups
         self._ranks: dict[int, _Rank] = {}
         self._counts: dict[Path, int] = {}
+        """The last value of each counter of OOM kills, by its file."""
         self._increments: dict[Path, list[_Increment]] = {}
         self._here = self._places(os.getpid())
         """The agent's own cgroups, which stand in for those of a rank that died before its first sample."""
         self._sampled_at = self._scanned_at = unix
         self._innermost = cache(_innermost)
+        # This first reading is the baseline, so earlier kills explain nothing.
         self._update_counters(unix)
 
     def sample(self, pids: dict[int, int], unix: float) -> None:
         """Sample memory use and OOM counters, at most once every SAMPLE_INTERVAL_S."""
+        # A negative difference means that the clock was set back.
         if 0 <= unix - self._sampled_at < SAMPLE_INTERVAL_S:
             return
         if not 0 <= unix - self._scanned_at < RESCAN_S:
@@ -121,6 +125,7 @@ class MemoryWatch:
     def _counters(self, processes: Iterable[_Places]) -> list[Path]:
         """Return the innermost counter of each hierarchy; outer ones also count unrelated kills."""
         files = [file for places in processes for dirs in places if (file := self._innermost(dirs)) is not None]
+        # Without a cgroup's counter, fall back to that of the whole machine.
         return list(dict.fromkeys(files)) or [self._proc / "vmstat"]
 
     def _update_counters(self, unix: float) -> None:
@@ -144,20 +149,22 @@ def _parse_cgroups(text: str, root: Path) -> _Places:
     """Return the visible directories that /proc/PID/cgroup names in the v2 hierarchy and the v1 memory controller."""
     hierarchies: list[tuple[Path, ...]] = []
     for line in text.splitlines():
+        # A line is like "0::/user.slice" for v2, and "4:memory:/user.slice" for v1.
         _, controllers, path = (*line.split(":", 2), "", "")[:3]
         inside = Path(path.lstrip("/"))
-        tops: tuple[Path, ...] = ()
+        mount_points: tuple[Path, ...] = ()
         if controllers == "":
-            tops = (root, root / "unified")
+            mount_points = (root, root / "unified")
         elif "memory" in controllers.split(","):
-            tops = (root / "memory",)
+            mount_points = (root / "memory",)
         # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
         if ".." not in inside.parts:
-            hierarchies += [tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in tops]
+            hierarchies += [tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in mount_points]
     return tuple(hierarchies)
 
 
 def _innermost(folders: tuple[Path, ...]) -> Path | None:
+    """Return the file that counts OOM kills in the first of these cgroups that has one."""
     for folder in folders:
         for name in ("memory.events", "memory.oom_control"):
             file = folder / name

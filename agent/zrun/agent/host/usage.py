@@ -58,6 +58,7 @@ class _Probe(NamedTuple):
 
     at: float
     inherited: int
+    """The bytes of the child's private memory that it still shares with its parent."""
     mapped: mappings.Mappings
 
 
@@ -102,17 +103,17 @@ class UsageMeter:
             return Sample(now, step, []), NodeUsage()
 
         self._discount_inherited([process for process in processes if process.holder.role is not Role.RANK], now)
-        groups: dict[Holder, list[_Process]] = defaultdict(list)
+        by_holder: dict[Holder, list[_Process]] = defaultdict(list)
         for process in processes:
-            groups[process.holder].append(process)
+            by_holder[process.holder].append(process)
 
-        shm = _read_shm(groups, zruns)
+        shm = _read_shm(by_holder, zruns)
         readings = [self._read_host_memory(list(families.values()), shm.used, zruns), shm]
-        for holder, group in groups.items():
+        for holder, group in by_holder.items():
             readings += self._read_own_limits(holder, group)
         readings += [_read_gpu(rank.rank, rank.gpu) for rank in families if rank.gpu is not None]
 
-        pids = {holder: max(group, key=lambda process: process.private).pid for holder, group in groups.items()}
+        pids = {holder: max(group, key=lambda process: process.private).pid for holder, group in by_holder.items()}
         of_ranks = tuple(_summarize(rank, family) for rank, family in families.items())
         sample = Sample(now, step, [reading for reading in readings if reading.limit], pids)
         return sample, NodeUsage(of_ranks, shm.used, shm.limit)
@@ -131,7 +132,7 @@ class UsageMeter:
             child.private = max(0, child.private - probe.inherited)
             child.mapped = probe.mapped
 
-    def _read_host_memory(self, families: Sequence[list[_Process]], in_shm: int, zruns: ZrunMemory) -> Reading:
+    def _read_host_memory(self, families: Sequence[list[_Process]], in_shm: int, zrun_memory: ZrunMemory) -> Reading:
         shares: dict[Holder, int] = defaultdict(int)
         private = 0
         shared = 0
@@ -144,17 +145,19 @@ class UsageMeter:
             shared += sharer.shared
         used = private + max(shared, in_shm)  # a file in /dev/shm takes memory even if no rank has mapped it
 
+        # Ranks may be in different cgroups. Ask one rank of each, and take the cgroup with the least free memory.
         one_per_cgroup = {read_proc(rank.pid, "cgroup"): rank.pid for rank, *_ in families}
         free, limit = min(read_memory(pid=pid) for pid in one_per_cgroup.values())
-        room = free + zruns.total
-        name = "the node's memory" if limit == self._node_bytes else "its cgroup"
+        # zrun would free its own memory before the job runs out, so that counts as room.
+        room = free + zrun_memory.total
+        limit_name = "the node's memory" if limit == self._node_bytes else "its cgroup"
         if 0 < self._allocation <= limit:
-            name = "Slurm's --mem"
+            limit_name = "Slurm's --mem"
         if 0 < self._allocation < limit:  # no cgroup enforces it
             limit = self._allocation
             largest_shared = max(process.shared for family in families for process in family)
             room = min(room, max(0, limit - private - largest_shared))
-        return Reading(Resource.HOST_MEMORY, used, room, limit, name, shares=shares)
+        return Reading(Resource.HOST_MEMORY, used, room, limit, limit_name, shares=shares)
 
     def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
         """Yield a reading for each limit per process, taken from the holder's process that is nearest to that limit."""
@@ -215,7 +218,7 @@ def _count_open_files(pid: int) -> int | None:
 
 
 def _probe(child: _Process, before: _Probe | None, now: float) -> _Probe:
-    """Estimate what a child has inherited. If the kernel hides its pages, that is all it had when first seen."""
+    """Estimate what a child shares with its parent. If the kernel hides that, assume all it had when first seen."""
     maps = mappings.read_maps(child.pid)
     share = mappings.inherited_share(child.pid, maps)
     if share is not None:
@@ -229,15 +232,15 @@ def _nearest_to_file_limit(processes: Sequence[_Process]) -> _Process:
     return min(processes, key=lambda process: process.open_files_limit - process.open_files)
 
 
-def _read_shm(groups: dict[Holder, list[_Process]], zruns: ZrunMemory) -> Reading:
+def _read_shm(by_holder: dict[Holder, list[_Process]], zrun_memory: ZrunMemory) -> Reading:
     size = 0
     free = 0
     with suppress(OSError):
         disk = os.statvfs(SHM)
         size = disk.f_blocks * disk.f_frsize
         free = disk.f_bavail * disk.f_frsize
-    shares = {holder: max(process.mapped.shm for process in group) for holder, group in groups.items()}
-    return Reading(Resource.SHM, max(0, size - free - zruns.in_shm), free, size, "its size", shares=shares)
+    shares = {holder: max(process.mapped.shm for process in group) for holder, group in by_holder.items()}
+    return Reading(Resource.SHM, max(0, size - free - zrun_memory.in_shm), free, size, "its size", shares=shares)
 
 
 def _read_gpu(rank: int, gpu: GpuMemory) -> Reading:

@@ -67,6 +67,7 @@ def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
 
     The status is taken only for the script's own children, because zrun may not see the signals of another parent.
     """
+    # The script runs as rank 0, and its members' events arrive among its own.
     job.read_events(0)  # first: no exit may be seen before the events that precede it
     record = job.machine.state.record
     child = record.child(message["pid"])
@@ -75,6 +76,7 @@ def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
     if message["parent"] == record.worker(0).pid:
         _report_exit(job, attempt, child, message["exit_code"], message["signal"], message["at"])
     else:
+        # Only the time is reported, without an exit code or a signal.
         _report_exit(job, attempt, child, None, None, message["at"])
 
 
@@ -82,6 +84,7 @@ def report_reaped(job: Job, attempt: Attempt, event: RankEvent) -> None:
     """Answer an event CHILD_EXITED. A parent may reap its child before the shim can read the status."""
     child = job.machine.state.record.child(event["pid"])
     code = event["exit_code"] or 0
+    # A negative code is the number of a signal, as in multiprocessing.
     if code >= 0:
         _report_exit(job, attempt, child, code, None, event["at"])
         return
@@ -90,13 +93,13 @@ def report_reaped(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
 
 def _report_exit(
-    job: Job, attempt: Attempt, child: WorkerRecord | None, code: int | None, name: str | None, at: float
+    job: Job, attempt: Attempt, child: WorkerRecord | None, code: int | None, signal_name: str | None, at: float
 ) -> None:
     if child is None or child.exit_code or child.signal is not None:  # a status of 0 may only have been assumed
         return
     read_heartbeats(job, attempt)
     attempt.logs.poll()
-    job.feed(e.MemberExited(describe_exit(job, attempt, child, code, name, at)))
+    job.feed(e.MemberExited(describe_exit(job, attempt, child, code, signal_name, at)))
 
 
 def follow_commands(job: Job) -> None:
@@ -106,28 +109,30 @@ def follow_commands(job: Job) -> None:
     for group in list(record.groups):
         if group.awaited_command_unix is None or not group.may_run_command(now):
             continue
-        ranks = {child.pid for child in record.living_children}
-        if _has_command(group.script.pid, ranks, now - group.awaited_command_unix):
+        rank_pids = {child.pid for child in record.living_children}
+        if _has_command(group.script.pid, rank_pids, now - group.awaited_command_unix):
             job.feed(e.CommandSeen(group.number, now))
 
 
-def _has_command(parent: int, ranks: set[int], age_s: float) -> bool:
+def _has_command(parent: int, rank_pids: set[int], age_s: float) -> bool:
     """Whether the command that began `age_s` ago still runs below `parent`, outside the ranks and their children.
 
     The script reports a command just before it starts, when it has no pid yet. So any process that began within a
     second of that report is taken for it.
     """
+    # /proc gives a process's start in clock ticks since boot, of which there are TICKS_S per second.
     first_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - age_s) * procfs.TICKS_S - 2  # ticks are rounded down
-    for pid in set(procfs.children(parent)) - ranks:
+    for pid in set(procfs.children(parent)) - rank_pids:
         stat = procfs.read_stat(pid)
         if stat is None or not stat.alive:
             continue
-        if 0 <= stat.started - first_tick < procfs.TICKS_S or _has_command(pid, ranks, age_s):
+        if 0 <= stat.started - first_tick < procfs.TICKS_S or _has_command(pid, rank_pids, age_s):
             return True
     return False
 
 
 def read_heartbeats(job: Job, attempt: Attempt) -> None:
+    """Feed each group's heartbeats to the state machine, and close the monitors of groups that it has forgotten."""
     record = job.machine.state.record
     attempt.keep_groups([group.number for group in record.groups])
     for number, monitor in attempt.group_heartbeats.items():

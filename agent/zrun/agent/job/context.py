@@ -39,14 +39,17 @@ class Job(ABC):
 
     def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
         self.written_spec = spec_from_dict(config.spec)
+        """The spec as it was submitted. `spec` adds the effects of the setup commands."""
         self.config = config
         self.node = node
         self.boot = boot
+        """The id of this incarnation of the agent."""
         self.log = log.bind(job=config.job)
         self.redactor = Redactor(config.secrets.values())
         self.storage = JobStorage(config, node, self.warn)
         self.memory = HostMemory(self.warn)
         self.markers = SetupMarkers(self.storage.node_dir)
+        """The record of the setup commands that have succeeded on this node, and of the variables that they left."""
         self.attempt: Attempt | None = None
         self.shim: ShimClient | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -78,7 +81,7 @@ class Job(ABC):
         return task
 
     async def on_storage(self, work: Callable[[], _T]) -> _T:
-        """Return the result of `work`, which an attempt needs before it can start."""
+        """Run `work`, which a launch needs, on the storage thread and return its result. Warn if it stalls."""
         warning = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self.node}"
         return await self.storage.run(work, partial(self.warn, warning))
 
@@ -101,6 +104,7 @@ class Job(ABC):
             return []
 
     def failure(self, kind: FailureKind, why: str | LaunchError | OSError) -> Failure:
+        """Return a redacted failure of the node itself, for which rank -1 stands."""
         message = why if isinstance(why, str) else describe_error(why, self.storage.node_dir)
         return Failure(rank=-1, node=self.node, kind=kind, at=time.time(), message=self.redactor.text(message))
 

@@ -57,6 +57,16 @@ class Launcher:
 
     Shared storage can block for minutes, so the `_prepare_*` methods run on the storage thread. A step waits for them
     in the task `starting`, which a kill cancels.
+
+    `job.written_spec` is the spec as submitted, and `job.spec` adds what the setup commands have changed. `job.markers`
+    remembers these changes, and whether the commands have succeeded here.
+
+    The GPUs are counted in four ways:
+
+        _gpus               those that the agent itself sees
+        _installed_gpus     all that nvidia-smi lists, whatever CUDA_VISIBLE_DEVICES says
+        _counted_by_torch   those that the job's torch finds, if nvidia-smi lists none
+        _visible_gpus       those that the ranks will see, which is derived from the other three
     """
 
     def __init__(self, job: Job, gpus: int, hardware: HardwareMonitor) -> None:
@@ -87,6 +97,7 @@ class Launcher:
             if not needs_setup:
                 job.feed(e.SetupEnded(None))
                 return
+            # There are no ranks yet, so this only creates the attempt's directory in shared memory.
             torchrun.create_heartbeats(paths, [])
         except (LaunchError, OSError) as error:
             job.feed(e.SetupEnded(job.failure(FailureKind.LAUNCH, error)))
@@ -98,6 +109,7 @@ class Launcher:
         env = self.environment(plan, paths)
         self._setup_text = job.spec.setup or ""
         self.setup_timeout = ""
+        # `reveal` puts the secrets' values in place of their references.
         argv = ["bash", "-c", reveal(build_script(job.spec, paths.spool_dir), env)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
 
@@ -115,8 +127,8 @@ class Launcher:
             self._setup_log.unlink(missing_ok=True)
         return True
 
-    def end_setup(self, line: ProcessExit | None) -> None:
-        """Report how the setup commands ended, and keep their variables. `line` is None if no exit was seen."""
+    def end_setup(self, exit_status: ProcessExit | None) -> None:
+        """Report how the setup commands ended, and keep their variables. `exit_status` is None if no exit was seen."""
         job = self._job
         timeout_message = self.setup_timeout
         self.setup_timeout = ""
@@ -126,8 +138,8 @@ class Launcher:
             job.warn(f"cannot redact secrets in {self._setup_log.name}: {error}")
 
         changes = take_changes(job.paths.spool_dir, job.written_spec, job.config.secrets)
-        if timeout_message or line is None or line["exit_code"] != 0:
-            job.feed(e.SetupEnded(self._setup_failure(line, timeout_message)))
+        if timeout_message or exit_status is None or exit_status["exit_code"] != 0:
+            job.feed(e.SetupEnded(self._setup_failure(exit_status, timeout_message)))
             return
 
         if changes is None:
@@ -138,12 +150,12 @@ class Launcher:
         job.storage.post(partial(job.markers.setup_succeeded, self._setup_text))
         job.feed(e.SetupEnded(None))
 
-    def _setup_failure(self, line: ProcessExit | None, timeout_message: str) -> Failure:
+    def _setup_failure(self, exit_status: ProcessExit | None, timeout_message: str) -> Failure:
         exit_code = None
         signal = None
-        if line is not None and not timeout_message:  # after a timeout, the signal is zrun's own
-            exit_code = line["exit_code"]
-            signal = line["signal"]
+        if exit_status is not None and not timeout_message:  # after a timeout, the signal is zrun's own
+            exit_code = exit_status["exit_code"]
+            signal = exit_status["signal"]
 
         if timeout_message:
             outcome = timeout_message
@@ -216,7 +228,10 @@ class Launcher:
     def _prepare_ranks(
         self, plan: LaunchPlan, paths: torchrun.AttemptPaths
     ) -> tuple[list[int], torchrun.AttemptPaths, bool]:
-        """Check the script and the node, and return the `ranks`, `paths` and `shadowed` of a `LaunchConfig`."""
+        """Check the script and the node, and create the attempt's folder.
+
+        Return the local ranks, the paths to use, and whether a file in the working directory shadows a standard module.
+        """
         job = self._job
         preflight.check_script(job.spec, torchrun.python_of(job.spec))
         self._check_resources()
@@ -271,6 +286,7 @@ class Launcher:
 
     @property
     def _submitted_env(self) -> dict[str, str]:
+        """The submitter's variables, without those that the setup commands have unset."""
         return self._job.markers.environment_of(self._job.written_spec).without_removed(self._job.config.env)
 
     @property
@@ -279,6 +295,7 @@ class Launcher:
         if self._counted_by_torch is not None:
             return self._counted_by_torch.devices
         selection = torchrun.device_selection(self._job.spec, self._submitted_env)
+        # `select` reads the agent's own environment.
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
         return count_visible(self._installed_gpus(), selection)
@@ -322,5 +339,6 @@ class Launcher:
         if dropped:
             job.log.info("ignored launcher variables", names=dropped)
         if job.spec.secrets:
+            # The user's variables may contain references to secrets, which get their values only now.
             return env | reveal_variables(without_own(env))
         return env

@@ -96,6 +96,7 @@ class JobRunner(Job):
         self._feeding = False
         self._polled_at = time.monotonic()
         self._urgent_fields: tuple[object, ...] = ()
+        """The last seen values of the parts of the state whose change must be reported at once."""
         if self.storage.shim_was_here:
             self.feed(e.PreviousAgentFound())
 
@@ -131,6 +132,7 @@ class JobRunner(Job):
         self._link.set_lease(lease_s)
         self._catch_up()
         if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
+            # Decide the memory limits before the machine sees the order, so that the launch waits for any freeing.
             self.memory.expect_launch(after_oom=order.run.after_oom)
             self._poll_memory()
         self.feed(e.OrderReceived(order))
@@ -150,6 +152,7 @@ class JobRunner(Job):
             self._feeding = False
 
         if self.attempt is not None:
+            # A process group that the script has started, as with mp.spawn, is reported in place of the script.
             group = self.machine.state.record.spawned
             self.attempt.reported_group = group.number if group is not None else 0
         if (fields := urgent_fields(self.machine.state)) != self._urgent_fields:
@@ -163,8 +166,10 @@ class JobRunner(Job):
         self.storage.poll()
 
         if attempt is not None and state.doing != Doing.IDLE:
+            # This recreates the attempt's directory if the script has deleted it.
             self.storage.restore(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
+            # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
             attempt.heartbeats.activity.store_port = state.record.port
             attempt.sample(state.record.living_ranks)
             # The two differ if the script has started a process group, whose ranks are watched in its place.
@@ -200,10 +205,10 @@ class JobRunner(Job):
 
     def _poll_memory(self) -> None:
         state = self.machine.state
-        shim = self.shim.pid if self.shim is not None else None
-        room = self.memory.poll(state, self.attempt, shim, self._launcher.ranks.pids, time.monotonic())
-        if room != state.host_memory:
-            self.feed(room)
+        shim_pid = self.shim.pid if self.shim is not None else None
+        budget_event = self.memory.poll(state, self.attempt, shim_pid, self._launcher.ranks.pids, time.monotonic())
+        if budget_event != state.host_memory:
+            self.feed(budget_event)
 
     def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
         attempt = self.attempt
@@ -213,6 +218,7 @@ class JobRunner(Job):
         self._catch_up()
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
+        # If the poll itself has stalled, that time must not count towards the heartbeats' age.
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
 
         standbys = self._launcher.ranks.standby_bytes()
@@ -240,7 +246,8 @@ class JobRunner(Job):
         if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
             return None
         data = attempt.logs.metrics.take_chart_data()
-        return data if data.points or record.living else None  # without any, the coordinator expects an old agent
+        # While ranks run, empty data is sent too. Otherwise the coordinator would take this for an older agent.
+        return data if data.points or record.living else None
 
     async def stacks(self, into: str) -> None:
         """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""
@@ -314,6 +321,7 @@ class JobRunner(Job):
                 self._link.signal(ranks, Signals[f"SIG{name}"])
             case a.AbortCommunicators(ranks, why):
                 self.log.info("abort communicators", why=why)
+                # As after a signal, whatever these ranks do from now on is no cause of failure.
                 self.feed(e.Signalled(ranks, time.time()))
                 if self.attempt is not None:
                     self.attempt.watched.request_abort()
@@ -360,9 +368,9 @@ class JobRunner(Job):
                 self.released = True
             case a.LogTransition(previous, current, attempt):
                 self.log.info("state changed", attempt=attempt, previous=previous, state=current)
-                self.storage.deletion.hurry()
+                self.storage.deletion.hurry()  # check more often again whether the run directory was deleted
                 if current == Doing.FAILED:
-                    self._hardware.command.run_soon()
+                    self._hardware.command.run_soon()  # the user's health command may find the cause
                 if current in {Doing.IDLE, Doing.FINISHED}:
                     self.storage.put_output_back(attempt)
                 if current is Doing.FINISHED:

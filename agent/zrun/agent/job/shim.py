@@ -58,6 +58,7 @@ class ShimLink:
         self._log_start = 0
         """Earlier bytes of the log are from previous shims."""
         self._kills = 0
+        """The number of the latest kill. `job.shim.spawned` is that of the latest spawn."""
         self._closing = False
         self.lease_s = 0.0
 
@@ -77,6 +78,7 @@ class ShimLink:
             why = f"{describe_error(error, job.storage.node_dir)}: the shim cannot be started"
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, why)))
             return
+        # This sets how long the shim tolerates an agent that sends no keepalives.
         shim.lease(max(self.lease_s, MAX_PAUSE_S))
 
     def set_lease(self, lease_s: float) -> None:
@@ -209,6 +211,7 @@ class ShimLink:
             job.feed(e.RankExited(rank, message["pid"], code, signal, at, []))
             return
 
+        # Read all that the rank has left first, so that its exit is judged together with its last error and step.
         attempt.logs.drain([rank])
         job.read_events(rank)
         job.feed(e.HeartbeatsRead(attempt.heartbeats.read()))

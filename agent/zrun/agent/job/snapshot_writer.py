@@ -32,6 +32,7 @@ class SnapshotWriter:
     def __init__(self, job: Job) -> None:
         self._job = job
         self._number = 0
+        """Counts the writers, so that each has its own log."""
         self._spawn_id: int | None = None
         """The shim's id of the writer whose result is awaited."""
         self._pid: int | None = None
@@ -53,6 +54,7 @@ class SnapshotWriter:
         self._pid = None
 
     def spawned(self, spawn_id: int, pid: int) -> None:
+        """Take the shim's report that it has started a writer."""
         if spawn_id == self._spawn_id:
             self._pid = pid
         else:
@@ -79,7 +81,7 @@ class SnapshotWriter:
         self._report(Persisted(0, error=why))
 
     def _report(self, result: Persisted) -> None:
-        """Pass on the result, unless the writer was cancelled. The state machine matches it to a request."""
+        """Pass on the result, unless the writer was cancelled. The state machine replaces its request number, 0."""
         if self._spawn_id is None:
             return
         self._spawn_id = None

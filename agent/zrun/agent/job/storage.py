@@ -39,6 +39,7 @@ class JobStorage(RunStorage):
         self._node = node
         self._hold_renewed_at: float | None = None
         self._is_hold_own = False
+        """Whether this agent has removed any older hold (see `hold_requeue`)."""
         self.is_requeue_announced = False
 
         try:
@@ -57,7 +58,8 @@ class JobStorage(RunStorage):
         def restore() -> bool:
             if not self.deletion.is_deleted(paths.attempt_dir, time.monotonic()):
                 return False
-            self.folder.root.parent.parent.stat()  # a deleted project stays deleted
+            # This raises if the project around the runs is gone too: a deleted project stays deleted.
+            self.folder.root.parent.parent.stat()
             make_unversioned_folder(self.folder.root)
             make_folder(paths.attempt_dir)
             write_text(self.folder.first_rank(paths.node, paths.attempt), f"{first_rank}\n")
@@ -87,7 +89,7 @@ class JobStorage(RunStorage):
 
         def renew() -> None:
             if not self._is_hold_own:
-                # A hold from an earlier allocation would still carry the announcement of that one's requeue.
+                # A hold left by an earlier allocation would still announce the requeue that ended that allocation.
                 requeue_hold.release(self.folder, self._node)
                 self._is_hold_own = True
             self.is_requeue_announced |= requeue_hold.renew(self.folder, self._node)

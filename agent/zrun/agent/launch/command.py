@@ -47,10 +47,13 @@ _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRI
 def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> CommandContext:
     """Return what the launches of a command need to know. `typed_env` is the environment in which it was typed."""
     fields = spec_to_dict(spec)
-    if spec.launcher == "torchrun":  # this has the same effect, and lets a launch keep its own `launcher: exec`
+    # `launcher` is not inherited, so that a launch can keep its own `launcher: exec`. Turning standbys off has the
+    # same effect as `launcher: torchrun`.
+    if spec.launcher == "torchrun":
         fields["standby"]["enabled"] = False
 
     own_variables = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
+    # `spec.torchrun` is set for a command that was typed after `zrun`, and None for a job file.
     for name in (env.TOKEN, env.TOKEN_FILE):
         own_variables[name] = typed_env.get(name) if spec.torchrun else None
 
@@ -80,10 +83,13 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     """
     context = replace(command_context(spec, folder.root.parent, typed_env), job=job, is_job_file=spec.torchrun is None)
     if context.is_job_file and plan.attempt > 1:
+        # After a restart of the whole command, its launches run as with a bare `--resume`.
         context.options["resume"] = ""
     if context.fields.pop("notify"):  # the command does not get the URLs, so its launches cannot have them either
+        # This job sends their notifications for them.
         context.options[NOTIFYING_JOB] = job
     if plan.nnodes > 1:  # the nodes may share no file system
+        # So each node derives the same token from the plan's key, instead of reading it from a file.
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
     if not spec.once_per_node and (spec.placement.spares or spec.nodes_min < spec.nodes_max):
         warning = "placement.spares and a range of nodes do not apply to this launch, which keeps its nodes"

@@ -48,16 +48,16 @@ async def run_check(
 
     # The script's arguments are the store's address and port, rank, world size, GPU (-1 for none) and time limit.
     script = torchrun.find_rank_packages()["worker"] / "node_check.py"
-    count = check.gpus or 1
+    process_count = check.gpus or 1
     limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
-    first_rank = count if check.port else 0
+    first_rank = process_count if check.port else 0
     command = [torchrun.python_of(spec), str(script), check.addresses[0], str(port)]
     commands = []
-    for local_rank in range(count):
+    for local_rank in range(process_count):
         device = local_rank if check.gpus else -1
-        commands.append([*command, str(first_rank + local_rank), str(2 * count), str(device), str(limit_s)])
+        commands.append([*command, str(first_rank + local_rank), str(2 * process_count), str(device), str(limit_s)])
 
-    computing = count
+    computing = process_count
 
     def on_reducing() -> None:
         nonlocal computing
@@ -74,10 +74,12 @@ async def run_check(
 
 def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, str]) -> dict[str, str]:
     """Select the same devices and network as for the job's ranks."""
+    # Launchers' variables, such as RANK, are dropped. `asked` keeps tuning variables that the job sets itself.
     variables = env.without_launchers(submitted_env)[0] | env.without_launchers(spec.env, asked=True)[0]
     if (selection := torchrun.device_selection(spec, submitted_env)) is not None:
         variables[torchrun.GPUS] = selection
     variables |= torchrun.visible_devices_env(check.devices, env.get(torchrun.GPUS))
+    # The plan serves only to select the network interface.
     peers = [Peer("", address) for address in check.addresses]
     plan = LaunchPlan(
         attempt=0,

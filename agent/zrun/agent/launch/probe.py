@@ -60,7 +60,7 @@ _LIMITS: Final = {
 _PORTS_TRIED: Final = range(PORTS.start, PORTS.stop, 200)
 _WITHIN_S: Final = 120.0
 _SEIZE: Final = 0x4206
-"""PTRACE_SEIZE: attaches without stopping it."""
+"""PTRACE_SEIZE, which attaches to a process without stopping it."""
 _YAMA: Final = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 
@@ -167,7 +167,10 @@ def _gpus() -> dict[str, Any]:
 
 
 def ptrace_facts() -> dict[str, Any]:
-    """Attach to a child, as py-spy must. `scope` is Yama's or None; 0 and 1 suffice, because ranks allow tracing."""
+    """Test whether a child can be traced, which py-spy needs to take stacks.
+
+    `scope` is the kernel's ptrace_scope, or None if it has none. 0 and 1 suffice, because ranks allow tracing.
+    """
     scope = int(_YAMA.read_text()) if _YAMA.exists() else None
     libc = ctypes.CDLL(None, use_errno=True)
     libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]

@@ -84,10 +84,12 @@ class LaunchConfig:
 
     @property
     def warm(self) -> bool:
-        """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun.
+        """Whether all nodes start from standbys, and not with torchrun. The first case that applies decides:
 
-        torchrun takes seconds to start. A command that runs once per node needs nothing of it, and a launch on one node
-        makes up for the time of its take-over by doing without it. The tasks of srun must not get its variables.
+        - A command that runs once per node needs nothing of torchrun, and srun's tasks must not get its variables: yes.
+        - After an OOM, the job is to run as it would under torchrun: no.
+        - The coordinator has chosen a warm start: yes.
+        - zrun has taken over a launch on one node, and makes up for that delay by skipping torchrun's slow start: yes.
         """
         spec = self.spec
         if spec.once_per_node or spec.joins_tasks:
@@ -133,6 +135,7 @@ class RankLauncher:
         """The `_standby_key` or `_spare_key` of the present standbys."""
         self._ready: dict[int, int] = {}
         self._importing: dict[int, int] = {}
+        """Like `_ready`, this maps ranks to their standbys' pids."""
         self._paced = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
 
@@ -229,8 +232,10 @@ class RankLauncher:
             launch.paths.torchrun_dir,
             shadowed=launch.shadowed,
         )
-        span = (min(launch.ranks), len(launch.ranks))
-        shim.spawn("torchrun", argv, launch.environment, launch.spec.workdir, launch.paths.torchrun_log, span)
+        first_rank_and_count = (min(launch.ranks), len(launch.ranks))
+        shim.spawn(
+            "torchrun", argv, launch.environment, launch.spec.workdir, launch.paths.torchrun_log, first_rank_and_count
+        )
 
     # --- preparing standbys
 
@@ -243,6 +248,7 @@ class RankLauncher:
         self._made_for = _standby_key(launch)
         self._ready = {}
         self._paced = True
+        # A paced standby yields the CPU to the training. WANTED makes it import at full speed.
         flags = () if launch.spec.standby.paced else (WANTED,)
         self._spawn_standbys(shim, launch, launch.ranks, *flags)
 
@@ -295,6 +301,7 @@ class RankLauncher:
         if launch is None or not self._launch_waits:
             return e.StandbyReady(rank, resident_bytes(pid))
 
+        # A launch is waiting, and goes ahead as soon as the last of its standbys is ready.
         if self._ready.keys() >= set(launch.ranks):
             self._activate(shim, launch)
         return None
@@ -325,23 +332,25 @@ class RankLauncher:
         return None
 
     def _on_standby_gone(self, shim: ShimClient, message: StandbyGone) -> e.NodeEvent | None:
+        """Report a lost standby. If a launch is waiting for it, fall back to torchrun or start a replacement."""
         rank = message["rank"]
-        left_out = message["left_out"]
+        faulty_package = message["left_out"]
         self._ready.pop(rank, None)
         self._importing.pop(rank, None)
-        if left_out:
-            self._post(partial(self._exclude_package, left_out))
+        if faulty_package:
+            self._post(partial(self._exclude_package, faulty_package))
 
         launch = self._launch
         if launch is None or not self._launch_waits:
-            return e.StandbyLost(rank, left_out)
-        if not (launch.warm or left_out):  # a package cannot fail a standby that preloads nothing
+            return e.StandbyLost(rank, faulty_package)
+        # If a preloaded package was the cause, a replacement that preloads nothing will work.
+        if not (launch.warm or faulty_package):
             self._start_torchrun(shim, launch)
             return None
 
         self._tries_left -= 1
         if self._tries_left <= 0:
-            return self._refuse(launch, f"rank {rank}: {left_out or message['why']}")
+            return self._refuse(launch, f"rank {rank}: {faulty_package or message['why']}")
         self._spawn_standbys(shim, launch, [rank], WANTED, NO_PRELOAD)
         return None
 
@@ -351,6 +360,7 @@ class RankLauncher:
         return e.LaunchRefused(Failure(-1, launch.paths.node, FailureKind.LAUNCH, time.time(), message=message))
 
     def _exclude_package(self, package: str) -> None:
+        """Add the package to this node's list of what standbys must not preload."""
         path = self._node_dir / LEFT_OUT_MODULES
         with suppress(OSError):  # full disk: the next standby detects the package again
             path.write_text("\n".join(sorted({*read_or_empty(path).split(), package})))
@@ -380,6 +390,7 @@ class RankLauncher:
         }
 
         if launch.spec.joins_tasks:
+            # An srun task's script must not see torchrun's variables, so zrun's code gets them as JSON in one variable.
             return launch.environment | {env.PLACE: json.dumps({name: variables[name] for name in env.TORCHRUN})}
         return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}
 
@@ -404,7 +415,10 @@ def _store_address(launch: LaunchConfig) -> tuple[str, int]:
 
 
 def _late_variables(launch: LaunchConfig) -> dict[str, str | None]:
-    """Return the changes that the bootstrap makes. A standby needs them earlier, because its modules may read them."""
+    """Return the variables that a rank sets as it boots, with None for those that it removes.
+
+    A standby needs them from its start, because the modules that it preloads may read them.
+    """
     late: dict[str, str | None] = json.loads(launch.environment.get(env.VARIABLES, "{}"))
     return late
 

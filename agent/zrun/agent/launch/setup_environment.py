@@ -83,6 +83,7 @@ def build_script(spec: JobSpec, folder: Path) -> str:
     text = spec.setup or ""
     python = f"type -P {shlex.quote(spec.python)}" if spec.python else "type -P python || type -P python3"
     programs = f'{_PYTHON}="$({python})" {_TORCHRUN}="$(type -P torchrun)"'
+    # The prelude is joined into the commands' first line, so that bash's errors have the user's line numbers.
     prelude = [
         f"_zrun_folder={shlex.quote(str(folder))}",
         f'_zrun_record() {{ {programs} command -p env -0 > "$_zrun_folder/$1" || true; }} 2>/dev/null',
@@ -102,16 +103,19 @@ def build_script(spec: JobSpec, folder: Path) -> str:
 
 def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> SetupEnvironment | None:
     """Read and delete what the script wrote. Return None if it replaced its shell before the end."""
+    # `inner`, which _ENTER_FUNCTION writes, is only deleted.
     before, after, _ = (_take(folder / name) for name in ("before", "after", "inner"))
     if not before or not after:
         return None
 
     changed = {name: value for name, value in after.items() if before.get(name) != value}
     python = None
+    # If the job names its interpreter, any change in where PATH finds that name counts.
     if changed.get(_PYTHON) and (spec.python or any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)):
         python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
 
     exported = {name: value for name, value in changed.items() if name not in _SHELLS_OWN}
+    # Setup cannot set or remove a launcher's variables, such as RANK. `asked` lets mere tuning variables through.
     variables, _ = env.without_launchers(exported, asked=True)
     removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
     return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)
@@ -127,6 +131,7 @@ def _take(file: Path) -> dict[str, str]:
 
 
 def _hide(text: str, secrets: Mapping[str, str]) -> str:
+    """Replace each secret in `text` by its name between null characters. Very short secrets are left alone."""
     names = {value: name for name, value in secrets.items() if len(value) >= SHORTEST}
     if not names:
         return text

@@ -41,6 +41,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         return await check_directory(place, paths.job, plan)
 
     name = marker_name(paths.job, plan)
+    # The probe's action "leave" writes the marker, and "seen" waits for it.
     if plan.node_rank == 0:
         arguments = ["leave", str(place), name]
     else:
@@ -54,6 +55,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
     except OSError as error:
         return f"cannot access checkpoint.dir {place}: {error.strerror or error}"
 
+    # The second argument supplies the error text if the probe has printed no result.
     answer = parse_result(output, output)
     if "error" in answer:
         return f"checkpoint.dir {place}: {answer['error']}" + (f" ({answer['hint']})" if answer["hint"] else "")
@@ -88,6 +90,7 @@ def marker_name(job: str, plan: LaunchPlan) -> str:
 
 def _write_marker(directory: Path, name: str) -> str:
     try:
+        # CONTROL is zrun's hidden folder among the checkpoints, and SIGN the prefix of every marker's name.
         make_shared_folder(directory / CONTROL)
         for old in (directory / CONTROL).glob(f"{SIGN}*"):
             old.unlink(missing_ok=True)
@@ -98,8 +101,8 @@ def _write_marker(directory: Path, name: str) -> str:
 
 
 def _not_shared_message(directory: Path | ObjectPath, plan: LaunchPlan) -> str:
-    first = plan.peers[0].node if plan.peers else plan.master_addr
+    first_node = plan.peers[0].node if plan.peers else plan.master_addr
     return (
-        f"checkpoint.dir {directory} is not shared with node {first}, so checkpoints would be incomplete; "
+        f"checkpoint.dir {directory} is not shared with node {first_node}, so checkpoints would be incomplete; "
         f"set checkpoint.dir to a directory that all nodes share"
     )

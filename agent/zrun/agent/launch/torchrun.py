@@ -116,6 +116,7 @@ class AttemptPaths:
     node: str
     attempt: int
     boot: str
+    """The id of this incarnation of the agent."""
     local: Path | None = None
     """The job's directory on node-local storage, if there is one."""
     run_dir_writable: bool = True
@@ -199,14 +200,14 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
 
     Raises LaunchError if the job needs a port that is taken.
     """
-    form = spec.torchrun
-    if form is None or not form.port or spec.joins_tasks:  # the first task hosts its own store on that port
+    options = spec.torchrun
+    if options is None or not options.port or spec.joins_tasks:  # the first task hosts its own store on that port
         return free_port()
-    if is_free(form.port):
-        return form.port
+    if is_free(options.port):
+        return options.port
 
-    taken = f"port {form.port} is held by {describe_holder(form.port) or 'another process, or is privileged'}"
-    if form.port_required:
+    taken = f"port {options.port} is held by {describe_holder(options.port) or 'another process, or is privileged'}"
+    if options.port_required:
         raise LaunchError(taken, "choose another --master-port")
     port = free_port()
     warn(f"{taken}, so MASTER_PORT is {port}")
@@ -270,11 +271,13 @@ def environment(
     `submitted` is the submitter's environment. `shim` is the pid of the shim, which holds the snapshot files.
     """
     variables, dropped = _inherit(spec, plan, paths.job, submitted)
+    # Launchers' variables, such as RANK, are dropped. `asked` keeps tuning variables that the job sets itself.
     job_variables, refused = env.without_launchers(spec.env, asked=True)
     variables |= {**job_variables, **secrets}
     if spec.torchrun is None:
         variables["PYTHONUNBUFFERED"] = "1"
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
+    # RANK_PATH makes zrun's rank-side packages importable for an interpreter that does not have zrun installed.
     may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in job_variables
     if spec.torchrun is None or may_lack_zrun:
         variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
@@ -294,6 +297,7 @@ def environment(
         env.SETTINGS: settings(spec, plan).to_json(),
     }
 
+    # `env.get` and `env.select` below read the agent's own environment.
     if (selection := device_selection(spec, submitted)) is not None:
         variables[GPUS] = selection
     if not spec.observe:
@@ -301,6 +305,7 @@ def environment(
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
+    # These select the network interface for Gloo and NCCL, unless the job's variables already do.
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
@@ -309,7 +314,7 @@ def environment(
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     if plan.nnodes > 1:
         variables[env.PEERS] = _describe_peers(plan).to_json()
-    if plan.uneven:
+    if plan.uneven:  # the nodes have different numbers of ranks
         node_ranks = plan.ranks_of(plan.node_rank, plan.nproc)
         variables[env.NODE_RANKS] = f"{node_ranks.start}:{node_ranks.stop}"
 
@@ -349,19 +354,20 @@ def _inherit(
     late |= _torchrun_variables(spec.torchrun, plan, job)
     defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
     late |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
-    late |= json.loads(env.get(env.INHERITED) or "{}")  # from this node's own takeover process
+    late |= json.loads(env.get(env.INHERITED) or "{}")  # what a script had set before zrun restarted it as a job
     return variables | {env.VARIABLES: json.dumps(late)}, []
 
 
-def _torchrun_variables(form: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:
+def _torchrun_variables(options: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:
+    """Return the values that the user's own torchrun command would have given the ranks."""
     same_in_all_attempts = uuid.UUID(bytes=hashlib.blake2b(job.encode(), digest_size=16).digest(), version=4)
     variables = {
-        "ROLE_NAME": form.role,
-        "TORCHELASTIC_RUN_ID": form.run_id or str(same_in_all_attempts),
-        "TORCHELASTIC_MAX_RESTARTS": str(max(form.max_restarts, plan.attempt - 1)),
+        "ROLE_NAME": options.role,
+        "TORCHELASTIC_RUN_ID": options.run_id or str(same_in_all_attempts),
+        "TORCHELASTIC_MAX_RESTARTS": str(max(options.max_restarts, plan.attempt - 1)),
     }
-    if form.address and form.host == socket.gethostname():
-        variables["MASTER_ADDR"] = form.address
+    if options.address and options.host == socket.gethostname():
+        variables["MASTER_ADDR"] = options.address
     return variables
 
 
@@ -411,6 +417,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
 
 
 def _memory_every(text: str) -> str:
+    """Normalize the interval of snapshots to "auto", "off", a number of steps, or seconds followed by "s"."""
     if text in {"auto", "off"}:
         return text
     steps, seconds = units.cadence(text)

@@ -73,6 +73,7 @@ class AttemptLogs:
         self._tails: dict[int, deque[str]] = {}
         self._spools: dict[int, list[Spool]] = {}
         self._sinks: list[LogFile | DeferredLog] = []
+        """What the spools write to: each of `_files`, behind a DeferredLog if there is a storage thread."""
         self._offset_files: dict[int, OffsetFile] = {}
         self._first = 0
         """The position of the rank that the next poll serves first."""
@@ -124,13 +125,14 @@ class AttemptLogs:
         self._batches.poll()
         self.metrics.poll()
 
-        order = list(self._spools)
-        order = order[self._first :] + order[: self._first]
-        self._first = (self._first + 1) % max(1, len(order))
+        pending_ranks = list(self._spools)
+        pending_ranks = pending_ranks[self._first :] + pending_ranks[: self._first]
+        self._first = (self._first + 1) % max(1, len(pending_ranks))
         until = time.monotonic() + POLL_S
-        while order and time.monotonic() < until:
-            order = [rank for rank in order if any(self._for_each_spool(rank, Spool.poll))]
-        self.is_behind = bool(order)
+        while pending_ranks and time.monotonic() < until:
+            # Each round converts one block per spool, and keeps the ranks that may have more.
+            pending_ranks = [rank for rank in pending_ranks if any(self._for_each_spool(rank, Spool.poll))]
+        self.is_behind = bool(pending_ranks)
 
     def drain(self, ranks: list[int] | None = None) -> None:
         """Process all remaining output of ranks that have exited."""
@@ -154,6 +156,7 @@ class AttemptLogs:
         self._batches.drain(remove=True)
         self.metrics.remove_drained()
         for rank in self._spools:
+            # The offsets may go only once both raw files are gone.
             if all(self._for_each_spool(rank, Spool.remove)):
                 self._guard(rank, self._offset_files[rank], OffsetFile.remove)
 
@@ -183,6 +186,7 @@ class AttemptLogs:
         return [self._guard(rank, spool, operation) for spool in self._spools.get(rank, [])]
 
     def _guard(self, rank: int, target: _S, operation: Callable[[_S], _T]) -> _T | int:
+        """Return the result of `operation(target)`, or 0 after a disk error or a stall."""
         try:
             return operation(target)
         except StorageStalledError:  # reported once it lasts

@@ -67,8 +67,10 @@ class LineEncoder:
             "stream": place.stream,
         }
         self._source_fields = msgspec.json.encode(source_fields).decode()[1:-1]
+        """These fields as JSON, without the braces."""
         self._head = ""
         self._head_of: tuple[float, int | None, str | None] = (-1.0, None, None)
+        """The time, step and batch for which `_head` was built."""
 
     def encode_chunk(
         self, data: bytes, at: float, step: int | None, batch: str | None, redactor: Redactor
@@ -76,6 +78,7 @@ class LineEncoder:
         """Encode complete lines without markers in bulk. Return None if they must be handled one by one."""
         if SEPARATOR.encode() in data or (b"{" in data and _JSON_LINE.search(b"\n" + data)):
             return None
+        # A line may end with several carriage returns. The test for a single byte is only a fast way to rule them out.
         while b"\r" in data and b"\r\n" in data:
             data = data.replace(b"\r\n", b"\n")
         try:

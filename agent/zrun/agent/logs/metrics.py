@@ -115,7 +115,9 @@ class MetricLog:
         self._points = Points()
         self._charted: set[str] = set()
         self._omitted = False
+        """Whether a value has got no chart, because there are too many names."""
         self._loss: LastLoss | None = None
+        """The latest value of the main loss."""
 
     def add_ranks(self, ranks: list[int]) -> None:
         self._spools |= {rank: _RankSpool(self._spool_dir / f"rank-{rank}.metrics") for rank in sorted(ranks)}
@@ -132,8 +134,9 @@ class MetricLog:
             pass
         if self._writing is not None and self._storage is not None:
             with contextlib.suppress(StorageStalledError):
-                self._storage.call(lambda: None)  # returns after the append
+                self._storage.call(lambda: None)  # the thread works in order, so this waits for the append
         self._finish_write()
+        # Each write makes room in `_waiting` for more of the spools.
         while self._write(wait=True):
             while self._read():
                 pass
@@ -186,6 +189,7 @@ class MetricLog:
             if (number := to_number(value)) is None:
                 continue
             name = full_name[:MAX_NAME_LENGTH]
+            # Several names may look like a loss, and `replaces` picks the main one.
             loss = LastLoss(record.step, name, number) if loss_priority(name) else None
             if loss is not None and loss.replaces(self._loss):
                 self._loss = loss
@@ -213,6 +217,7 @@ class MetricLog:
                 future: Future[int] = Future()
                 future.set_result(work())
             else:
+                # Both queue the work, and `post` also waits for it unless the storage stalls.
                 future = self._storage.post(work) if wait else self._storage.start(work)
         except OSError as error:
             self._report_failure(error)
@@ -254,6 +259,7 @@ def _append(path: Path, lines: bytes) -> int:
     try:
         return append_lines(path, lines)
     except FileNotFoundError:
-        path.parent.parent.parent.parent.stat()  # a deleted project stays deleted
+        # This raises if the project around the runs is gone too: a deleted project stays deleted.
+        path.parent.parent.parent.parent.stat()
         make_folder(path.parent)
         return append_lines(path, lines)

@@ -13,7 +13,7 @@ from typing import Final
 _LOG: Final = struct.Struct("<QQ")
 """Inode and size of the log at the time of the record."""
 _STREAM: Final = struct.Struct("<QQ?64s")
-"""Offset of the first byte not yet turned into lines, step, cutting, batch."""
+"""A Position's offset, step, cutting and batch. The file holds one _LOG, and then one _STREAM for each stream."""
 STREAMS: Final = ("stdout", "stderr")
 
 
@@ -55,7 +55,10 @@ class OffsetFile:
         self._save()
 
     def advance(self, stream: str, position: Position, log: tuple[int, int]) -> bool:
-        """Record a new position. If this returns False it was not saved, and the raw output must be retained."""
+        """Record a new position, with the `log`'s inode and size.
+
+        Return False if the record could not be written. The caller must then keep the raw output.
+        """
         self._positions[stream] = position
         self._log = log
         return self._save()

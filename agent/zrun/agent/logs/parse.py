@@ -83,6 +83,7 @@ def _parse_json(text: str) -> tuple[JsonFields, str] | None:
         return _DECODER.decode(text), text
     except (ValueError, RecursionError):
         pass
+    # msgspec takes only strict JSON, so Python's more lenient parser gets the second try.
     try:
         value = json.loads(text, parse_constant=str, parse_float=_number)
         if isinstance(value, dict):
@@ -122,7 +123,10 @@ _KEYWORDS: Final = (
     (b"FA", b"FATAL", "critical"),
     (b"FP", b"Fatal Python error", "critical"),
 )
-"""(prefilter of capital letters, keyword, level), lowest level first. One letter is found 8 times faster than two."""
+"""(prefilter, keyword, level), lowest level first, so that the highest level in a line wins.
+
+The prefilter is one or two of the keyword's capital letters. One letter is found 8 times faster than two.
+"""
 _CAPITALS: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
 _DROPPED: Final = bytes(byte for byte in range(256) if byte not in _CAPITALS)
 _WORDS_ALONE: Final = bytes(byte if re.match(rb"[\w\n]", bytes([byte])) else 32 for byte in range(256))
@@ -174,6 +178,7 @@ def _visible_text(line: str) -> str:
 
 
 def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
+    """Return for each line whether the keyword counts in it, by the rules at the top of this file."""
     if keyword == "Warning: ":
         return [keyword in line for line in lines]
     if keyword not in _WORDS:
@@ -202,6 +207,7 @@ def _begins_with(keyword: str, line: str) -> bool:
 
 def _has_a_long_line(data: bytes) -> bool:
     """Whether a line may exceed the search limit. There are no false negatives."""
+    # Such a line covers at least one whole window of half the limit, which then has no newline.
     half = _SEARCH_LIMIT // 2
     return any(data.find(b"\n", at, at + half) < 0 for at in range(0, len(data) - half, half))
 

@@ -127,6 +127,7 @@ class LineSplitter:
             block.newest = max(block.newest, min(at, until))
             stretch = data[begin:end] if end - begin < len(data) else data
             if self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n"):
+                # A message of zrun may begin in the middle of the script's line, and gets a line of its own.
                 *interrupted, last = split_at_messages(stretch)
                 for line in filter(None, interrupted):
                     self._convert_line(line + b"\n", redactor, block, whole=True)
@@ -141,11 +142,12 @@ class LineSplitter:
         block.newest = max(block.newest, at)
 
         text, marks = strip_marks(data)
-        state = text.rstrip(b"\r").rpartition(b"\r")[2]
-        if state and not self.cutting:
-            _, earlier_marks = strip_marks(data[: data.rfind(state) + 1])
+        last_update = text.rstrip(b"\r").rpartition(b"\r")[2]
+        if last_update and not self.cutting:
+            # The update gets the step of the markers before it. Later markers apply only to what follows.
+            _, earlier_marks = strip_marks(data[: data.rfind(last_update) + 1])
             self.follow_marks(earlier_marks)
-            self._add(state, redactor, block, partial=True)
+            self._add(last_update, redactor, block, partial=True)
         self.follow_marks(marks)
         self.cutting = False
         return block
@@ -164,6 +166,7 @@ class LineSplitter:
         """Yield (begin, end, latest timestamp) for each run of unmarked lines and for each line with a marker."""
         offset = 0
         if self.cutting:
+            # Here and below, `find(...) + 1 or default` is the position after a newline, or the default without one.
             offset = data.find(b"\n") + 1 or len(data)
             yield 0, offset, math.inf
         while offset < len(data):
@@ -203,21 +206,22 @@ class LineSplitter:
 
     def _convert_line(self, data: bytes, redactor: Redactor, block: ConvertedBlock, *, whole: bool) -> None:
         """Convert one line, which may contain markers or lack its newline."""
-        ended = data.endswith(b"\n")
-        line = data[:-1] if ended else data
+        has_newline = data.endswith(b"\n")
+        line = data[:-1] if has_newline else data
         text, marks = strip_marks(line)
         # A marker at the start applies to this line. One further on applies only to the following lines.
         if line.startswith(b"\x1e"):
             self.follow_marks(marks)
 
+        # The rest of an overlong line is dropped, and so is a line that consists only of markers.
         if self.cutting:
-            self.cutting = not (whole or ended)
+            self.cutting = not (whole or has_newline)
         elif text or not marks:
-            cut = not whole and not ended
-            if cut:
+            is_overlong = not whole and not has_newline
+            if is_overlong:
                 self.cutting = True
                 text += _CUT_NOTE % len(text)
-            self._add(text, redactor, block, torn=not ended)
+            self._add(text, redactor, block, torn=not has_newline)
         self.follow_marks(marks)
 
     def _add(
@@ -244,5 +248,6 @@ def _redact_fields(fields: str, redactor: Redactor) -> str | None:
 
 
 def _redact_truncated(redactor: Redactor, text: str) -> str:
+    """Redact a line that may end in the middle of a secret. zrun's note about the cut is kept out of that search."""
     at = text.rfind(_CUT_BEGIN)
     return redactor.cut(text) if at < 0 else redactor.cut(text[:at]) + text[at:]

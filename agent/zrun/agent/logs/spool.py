@@ -70,6 +70,7 @@ class Spool:
         self._splitter.cutting = position.cutting
         self._offset = position.offset
         self._punched = self._offset - self._offset % HOLE
+        """The offset up to which the raw file's disk space has been freed."""
 
         self._file: int | None = None
         self._has_more = False
@@ -112,21 +113,23 @@ class Spool:
             return False
 
         # Take whole lines if there are any. Otherwise take the last line, a progress bar, or part of an overlong line.
-        used = data.rfind(b"\n") + 1
-        bar = 0 if used or final else self._bar_length(data)
-        if not used:
-            used = len(data) if final else bar
-        if not used and len(data) >= LONGEST_LINE:
-            used = len(data) - partial_marker_length(data)
-        if not used:
+        consumed_bytes = data.rfind(b"\n") + 1
+        bar_bytes = 0 if consumed_bytes or final else self._bar_length(data)
+        if not consumed_bytes:
+            consumed_bytes = len(data) if final else bar_bytes
+        if not consumed_bytes and len(data) >= LONGEST_LINE:
+            # Do not cut through a marker.
+            consumed_bytes = len(data) - partial_marker_length(data)
+        if not consumed_bytes:
             return False
 
         self._bar_since = None
+        # Opening the log sets `newest`, the time of its last line, which the new lines must not precede.
         self._sink.open()
-        if used < len(data):
-            data = data[:used]
-        before = self._splitter.state
-        if bar:
+        if consumed_bytes < len(data):
+            data = data[:consumed_bytes]
+        splitter_state = self._splitter.state
+        if bar_bytes:
             converted = self._splitter.bar(data, at, self._redactor(), newest=self._sink.newest)
         else:
             whole = final or data.endswith(b"\n")
@@ -137,9 +140,9 @@ class Spool:
                 self._sink.append(converted.parts)
                 self._sink.newest = converted.newest
         except OSError:
-            self._splitter.state = before
+            self._splitter.state = splitter_state
             raise
-        self._advance(used)
+        self._advance(consumed_bytes)
         self._tail.extend(converted.last_texts())
         self._on_block(converted)
         return True
@@ -154,7 +157,7 @@ class Spool:
 
     def _read(self) -> tuple[bytes, float]:
         """Return pending output and its Unix time: now, or the file's modification time for a backlog."""
-        size, written = self._stat()
+        size, modified_at = self._stat()
         self._has_more = size - self._offset > BLOCK
         if size <= self._offset:
             self._up_to_date = True
@@ -164,7 +167,7 @@ class Spool:
         data = os.pread(self._file, min(BLOCK, size - self._offset), self._offset)
         if len(data) == BLOCK and b"\n" not in data:
             data = os.pread(self._file, min(CHUNK, size - self._offset), self._offset)
-        return data, time.time() if self._up_to_date else min(time.time(), written)
+        return data, time.time() if self._up_to_date else min(time.time(), modified_at)
 
     def _stat(self) -> tuple[int, float]:
         """Return the raw file's size and modification time."""
@@ -200,6 +203,7 @@ class Spool:
         left_out = tail_start + end - self._offset
         splitter.follow_marks(marks)
         self._left_out += left_out
+        # If the block has no newline, the jump lands inside an overlong line.
         splitter.cutting = not end
         self._advance(left_out)
 
@@ -213,16 +217,16 @@ class Spool:
         self._offsets.record_log(*self._sink.identity)
 
     def _advance(self, used: int) -> None:
-        """Move past `used` bytes. Free them only if the new offset is recorded, or a later agent would need them."""
+        """Move past `used` bytes. Free them only once the offset is recorded, because a later agent starts there."""
         self._offset += used
         splitter = self._splitter
         recorded = self._offsets.advance(
             self._stream, Position(self._offset, splitter.step, splitter.batch, splitter.cutting), self._sink.identity
         )
-        holes = (self._offset - self._punched) // HOLE * HOLE
-        if holes and recorded and self._file is not None:
-            punch(self._file, self._punched, holes)
-            self._punched += holes
+        freeable_bytes = (self._offset - self._punched) // HOLE * HOLE
+        if freeable_bytes and recorded and self._file is not None:
+            punch(self._file, self._punched, freeable_bytes)
+            self._punched += freeable_bytes
 
 
 def punch(fd: int, at: int, size: int) -> None:

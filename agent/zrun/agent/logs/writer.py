@@ -21,6 +21,7 @@ from zrun.formats.logs.gap import Gap, find_gap, gap_line
 
 SMALLEST_CAP: Final = 1 << 16
 LARGEST_PIECE: Final = 8 << 20
+"""The most bytes that are read at once, and so the furthest that a search for the end of a line goes."""
 _PARTS_AT_ONCE: Final = os.sysconf("SC_IOV_MAX")
 _NO_KERNEL_COPY: Final = {errno.EXDEV, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EBADF}
 
@@ -76,6 +77,7 @@ class LogFile:
             self._fd = None
 
     def _open(self, gap: Gap | None = None) -> None:
+        """Open the file and repair what a crashed agent has left. Without `gap`, search the file for its gap."""
         make_folder(self._path.parent)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         status = os.fstat(self._fd)
@@ -85,15 +87,17 @@ class LogFile:
         recorded_size = self._offsets.committed(self._inode)
         if recorded_size is not None and recorded_size < self._size:
             self._cut_at(recorded_size)  # unrecorded lines from a crashed agent are converted again
-        end = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
-        torn_bytes = len(end) - (end.rfind(b"\n") + 1)
-        if torn_bytes and (torn_bytes < len(end) or len(end) == self._size):  # an agent died in the middle of a line
+        last_piece = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
+        torn_bytes = len(last_piece) - (last_piece.rfind(b"\n") + 1)
+        if torn_bytes and (
+            torn_bytes < len(last_piece) or len(last_piece) == self._size
+        ):  # an agent died in the middle of a line
             self._cut_at(self._size - torn_bytes)
 
         if recorded_size is None:
             self._offsets.record_log(*self.identity)
         self._gap = find_gap(self._fd, self._size) if gap is None else gap
-        self.newest = max(self.newest, _time_of(end[: len(end) - torn_bytes]))
+        self.newest = max(self.newest, _time_of(last_piece[: len(last_piece) - torn_bytes]))
 
     def _cut_at(self, size: int) -> None:
         assert self._fd is not None
@@ -111,21 +115,23 @@ class LogFile:
     def _shorten(self, temporary: Path) -> None:
         """Replace the log by its first lines, up to 1/12 of the cap, a gap marker, and its last ones, up to 1/4."""
         assert self._fd is not None
-        head = self._line_end(self.cap // 12)
-        tail = max(0, self._size - self.cap // 4)
-        head = min(head, self._gap.at) if self._gap.bytes else head
-        newline = os.pread(self._fd, LARGEST_PIECE, tail).find(b"\n")
-        tail = tail + newline + 1 if newline >= 0 else self._size
-        if head >= tail:
+        head_end = self._line_end(self.cap // 12)
+        tail_start = max(0, self._size - self.cap // 4)
+        # The head must not reach into the marker of an earlier gap.
+        head_end = min(head_end, self._gap.at) if self._gap.bytes else head_end
+        newline = os.pread(self._fd, LARGEST_PIECE, tail_start).find(b"\n")
+        tail_start = tail_start + newline + 1 if newline >= 0 else self._size
+        if head_end >= tail_start:
             return
 
-        note, gap = gap_line(self._line_after_gap(tail), head, tail + self._gap.bytes)
+        # Adding the earlier gap's bytes gives the offset that the tail would have in the uncut log.
+        note, gap = gap_line(self._line_after_gap(tail_start), head_end, tail_start + self._gap.bytes)
         temporary.unlink(missing_ok=True)
         into = open_append(temporary)
         try:
-            _copy(self._fd, 0, head, into)
+            _copy(self._fd, 0, head_end, into)
             os.write(into, note)
-            _copy(self._fd, tail, self._size, into)
+            _copy(self._fd, tail_start, self._size, into)
         finally:
             os.close(into)
 

@@ -29,8 +29,11 @@ _OWN_DUMPS_S: Final = 1.0
 class _Sample:
     at: float
     file_bytes: int
+    """The total that the rank and its descendants have read and written."""
     sockets: dict[int, int]
+    """The bytes that each TCP socket has transferred, by inode."""
     output_sizes: list[tuple[int, int]]
+    """The size and modification time of each output file."""
 
 
 class Activity:
@@ -66,16 +69,19 @@ class Activity:
 
         if self.storage_may_block(still_s):
             return True
+        # Any output or new connection counts, however small.
         if after.output_sizes != before.output_sizes or after.sockets.keys() - before.sockets.keys():
             return True
 
         moved_bytes = sum(count - before.sockets[inode] for inode, count in after.sockets.items())
+        # File I/O is left out if it may include the dumps that the agent has asked for.
         if before.at >= self._dumping_until:
             moved_bytes += after.file_bytes - before.file_bytes
         return moved_bytes >= LEAST_BYTES_PER_S * (now - before.at)
 
     def _sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
         """Return each TCP socket's bytes. Those to torch's store are left out: NCCL polls it during a hang too."""
+        # The ranks of one report have the same `now`, and share one reading of the kernel's table.
         if now != self._tcp_read_at:
             self._tcp = tcp_bytes(self.store_port)
             self._tcp_read_at = now
@@ -95,9 +101,9 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     """Whether a process that began during the stall is alive. It may work elsewhere, as ssh or `sbatch --wait` do."""
     # In this order, a delay between the two clock reads cannot hide a child that started as the stall began.
     offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
-    stalled_at = (still_since + offset_s) * procfs.TICKS_S
+    stall_start_tick = (still_since + offset_s) * procfs.TICKS_S
     children = filter(None, map(procfs.read_stat, descendants))
-    return any(child.alive and child.started >= int(stalled_at) - 1 for child in children)
+    return any(child.alive and child.started >= int(stall_start_tick) - 1 for child in children)
 
 
 def _sizes(files: Sequence[Path]) -> list[tuple[int, int]]:

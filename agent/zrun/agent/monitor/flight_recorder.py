@@ -89,6 +89,11 @@ def torch_dump_dir(attempt_dir: Path) -> Path:
 def read(text: str) -> list[GroupFlight]:
     """Parse one rank's dump into its position per group, ignoring anything unrecognized.
 
+    The dump has one entry per recent collective, with keys such as these:
+
+        {"process_group": ["0", "default_pg"], "profiling_name": "nccl:all_reduce", "collective_seq_id": 7,
+         "state": "scheduled", "retired": false}
+
     Gloo never advances `state` past "scheduled"; `retired` marks completion on every backend.
     """
     try:

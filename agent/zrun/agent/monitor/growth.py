@@ -55,6 +55,7 @@ class GrowthMonitor:
         self._request: _Request | None = None
         self._results: deque[tuple[Sample, NodeUsage] | Exception] = deque()
         self._in_step: dict[int, bool] = {}
+        """Whether each rank was last seen inside a training step, before it began to exit."""
         self._workers_peak: Counter[int] = Counter()
         """The most host memory that each rank's loader workers have held."""
         self._wake = threading.Event()
@@ -106,6 +107,7 @@ class GrowthMonitor:
             except RuntimeError as error:
                 self._results.append(error)
         elif step and not before.step:
+            # The first step has just completed, so the frequent samples must begin at once.
             self._wake.set()
 
     def _take_results(self) -> bool:
@@ -121,7 +123,7 @@ class GrowthMonitor:
             sample, usage = outcome
             if sample.readings:
                 self._detector.add(sample)
-                self._workers_peak |= _held_by_workers(sample)
+                self._workers_peak |= _held_by_workers(sample)  # a union of Counters keeps the larger values
                 self.usage = usage
         return has_results
 

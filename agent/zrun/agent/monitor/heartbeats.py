@@ -63,6 +63,7 @@ class _ProcessSample:
     """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
     cpu_s: float = 0.0
     io: int = 0
+    """The bytes that the rank and its descendants have read and written. `cpu_s` is their CPU time."""
     window_start_cpu_s: float = 0.0
     window_start_io: int = 0
     window_start_at: float = 0.0
@@ -76,6 +77,7 @@ class _ProcessSample:
     active: bool = False
     """Whether it transfers, or has started a child during the stall."""
     worked_at: float = 0.0
+    """When the process last showed work after its script had ended."""
     stopped_s: float = 0.0
 
 
@@ -112,7 +114,9 @@ class HeartbeatMonitor:
 
     def read(self) -> dict[int, HeartbeatState]:
         heartbeats = {rank: reader.read() for rank, reader in self._readers.items()}
+        # Each reading is also a sample of how much of its time a rank waits in collectives.
         self._waits.record(heartbeats)
+        # `_steps` adds the steps that were recognized in the ranks' printed lines.
         return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
@@ -154,14 +158,15 @@ class HeartbeatMonitor:
             heartbeat = reader.read()
             if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
-            members = workers[rank].groups if rank in workers else set()
+            group_codes = workers[rank].groups if rank in workers else set()
             records = self.ring(rank)
-            newest = positions_in(records, members)
-            positions[rank] = list((newest | _device_positions(heartbeat, newest, records)).values())
+            host_positions = positions_in(records, group_codes)
+            positions[rank] = list((host_positions | _device_positions(heartbeat, host_positions, records)).values())
         return positions
 
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
-        """Return how the suspects of a hang wait on purpose, if they do."""
+        """Return the kind of wait for each rank that is suspected of a hang but waits on purpose."""
+        # A dump that the agent has asked for since the last call may have disturbed a waiting rank.
         disturbed = self.activity.may_be_dumping(self._waiting_at)
         self._waiting_at = now
 
@@ -169,10 +174,10 @@ class HeartbeatMonitor:
         for worker in living:
             if worker.heartbeat is None or not worker.pid:
                 continue
-            place = place_of(worker.heartbeat)
+            progress_mark = place_of(worker.heartbeat)
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
-                self._waiting.examine(worker.rank, worker.pid, place, stack, worker.bound)
-            if how := self._waiting.reason(worker.rank, worker.pid, place, now, disturbed=disturbed):
+                self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound)
+            if how := self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed):
                 waits[worker.rank] = how
         return waits
 
@@ -221,12 +226,12 @@ class HeartbeatMonitor:
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
         """Build one report row per rank. `now` is monotonic; CPU and I/O cover at least WINDOW_S."""
-        others = {
+        others_run = {
             rank: any(sample.state in "RSD" for other, sample in self._samples.items() if other != rank)
             for rank in self._samples
         }
         return [
-            self._row(workers[rank], sample, now, others_run=others[rank])
+            self._row(workers[rank], sample, now, others_run=others_run[rank])
             for rank, sample in sorted(self._samples.items())
             if rank in workers
         ]
@@ -254,6 +259,7 @@ class HeartbeatMonitor:
         cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
         stopped = sample.state in ("T", "t")
         flags = _flags(worker, heartbeat, moving=moving)
+        # An UNSEEN rank has called exec, and has no watcher any more.
         is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
         if is_observable and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
             flags |= RowFlag.GIL_HELD
@@ -261,6 +267,7 @@ class HeartbeatMonitor:
             flags |= RowFlag.ACTIVE
         if self.stack_activity.is_busy(heartbeat, now, cpu):
             flags |= RowFlag.AT_WORK
+        # This tells a single stopped rank apart from a job that was suspended as a whole.
         if stopped and sample.stopped_s >= STOPPED_S and others_run:
             flags |= RowFlag.NODE_OTHERS_RUN
 
@@ -309,11 +316,13 @@ class HeartbeatMonitor:
 
         if sample.cpu_s >= sample.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
             sample.cpu = (sample.cpu_s - sample.window_start_cpu_s) / elapsed_s
-        moving = sample.moving = still_s >= elapsed_s and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
+        is_busy_with_io = sample.moving = (
+            still_s >= elapsed_s and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
+        )
         sample.window_start_cpu_s = sample.cpu_s
         sample.window_start_io = sample.io
         sample.window_start_at = now
-        return sample.cpu, moving and worker.alive
+        return sample.cpu, is_busy_with_io and worker.alive
 
 
 def _device_positions(
