@@ -43,7 +43,7 @@ _LIST_S: Final = 1.0
 """Listing the job's processes reads a file for each of their threads."""
 _STANDBY_BYTES: Final = 256 << 20
 """What a standby is expected to use, until a larger one has been measured."""
-_OF_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
+_USES_IN_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
 _CONSEQUENCES: Final = {
     Use.SNAPSHOTS: "its snapshots, so a restart resumes from disk",
     Use.STAGING: "its copy for saves, so training may wait for them",
@@ -81,7 +81,7 @@ class HostMemory:
         self._processes: list[int] = []
         """The pids of the agent and its descendants, as of `_listed_at`."""
         self._read_at = self._listed_at = self._updated_at = float("-inf")
-        self._free = 0
+        self._free_bytes = 0
         """The node's free bytes at the last update."""
         self._freeing: asyncio.Task[None] | None = None
 
@@ -127,7 +127,7 @@ class HostMemory:
 
         if attempt is not None:
             # `wanted` asks the ranks to free that memory. CONSOLIDATED is the room left for a save of the script.
-            for part, use in _OF_RANKS.items():
+            for part, use in _USES_IN_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
             attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
 
@@ -149,7 +149,7 @@ class HostMemory:
     def _needs_update(self, state: NodeState, now: float) -> bool:
         if now >= self._updated_at + _UPDATE_S or state.doing is not Doing.RUNNING or self._limits.given_up:
             return True
-        return abs(read_memory().free - self._free) >= _MOVED_BYTES
+        return abs(read_memory().free - self._free_bytes) >= _MOVED_BYTES
 
     def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
         """Measure each use, get new limits from the budget, and start to empty the files that it gives up."""
@@ -168,7 +168,7 @@ class HostMemory:
         memory = read_memory()
         after = measure()
         self._updated_at = now
-        self._free = memory.free
+        self._free_bytes = memory.free
 
         standby_sizes = [private_memory(pid) or 0 for pid in standbys]
         self._standby_bytes = max([self._standby_bytes, *standby_sizes])  # some may still be importing

@@ -88,10 +88,12 @@ def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost
         case e.StandbyReady(_, size):
             if size > state.standby_bytes:
                 _disable_standbys(state, size)
-        case e.StandbyLost(rank, left_out):
+        case e.StandbyLost(rank, faulty_package):
             forget(state)
             why = f"the standby of rank {rank} was lost"
-            state.out.append(DropStandbys(f"{why}: {left_out} starts threads or opens a GPU" if left_out else why))
+            state.out.append(
+                DropStandbys(f"{why}: {faulty_package} starts threads or opens a GPU" if faulty_package else why)
+            )
 
 
 def _disable_standbys(state: NodeState, size: int) -> None:

@@ -33,7 +33,7 @@ LAST_GRACE_S: Final = 1.0
 """The least time from SIGTERM to SIGKILL, even if the stop's time is already up."""
 _LEFT_WAITING_S: Final = 30.0
 """How long ranks may wait for a peer that its signal handler has ended. torchrun gives ranks as long after a signal."""
-_OBEYS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
+_OBEYS_STOPS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
 """A rank with either flag can save and stop at a requested step, or has already done so."""
 SAVE_WAIT_S: Final = 60.0
 """How long a rank waits at the save step for confirmation that all ranks have seen the request."""
@@ -118,7 +118,7 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
 
 def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
     """Whether a common step is reachable or reached: every rank handles stop requests and none has failed."""
-    return all(worker.flags & _OBEYS for worker in workers) and not state.failures(failing=False)
+    return all(worker.flags & _OBEYS_STOPS for worker in workers) and not state.failures(failing=False)
 
 
 def _handlers_are_done(state: NodeState) -> bool:

@@ -64,7 +64,7 @@ class MemoryWatch:
         self._counts: dict[Path, int] = {}
         """The last value of each counter of OOM kills, by its file."""
         self._increments: dict[Path, list[_Increment]] = {}
-        self._here = self._places(os.getpid())
+        self._agent_places = self._places(os.getpid())
         """The agent's own cgroups, which stand in for those of a rank that died before its first sample."""
         self._sampled_at = self._scanned_at = unix
         self._innermost = cache(_innermost)
@@ -101,7 +101,7 @@ class MemoryWatch:
         self._update_counters(unix)
         record = self._ranks.get(rank, _Rank())
         window = WINDOW_S + record.peak_bytes / FREES_BYTES_S
-        for file in self._counters([record.places or self._here]):
+        for file in self._counters([record.places or self._agent_places]):
             for increment in reversed(self._increments.get(file, [])):
                 if increment.left and increment.after <= at + AHEAD_S and increment.by >= at - window:
                     increment.left -= 1
@@ -131,7 +131,7 @@ class MemoryWatch:
     def _update_counters(self, unix: float) -> None:
         before = self._sampled_at
         self._sampled_at = unix
-        for file in self._counters({self._here, *(record.places for record in self._ranks.values())}):
+        for file in self._counters({self._agent_places, *(record.places for record in self._ranks.values())}):
             count = read_number(file, "oom_kill")
             known = self._counts.get(file)
             if known is not None and count > known:

@@ -111,7 +111,7 @@ class Launcher:
         self.setup_timeout = ""
         # `reveal` puts the secrets' values in place of their references.
         argv = ["bash", "-c", reveal(build_script(job.spec, paths.spool_dir), env)]
-        job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
+        job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, ranks=None)
 
     def _prepare_setup(self, paths: torchrun.AttemptPaths) -> bool:
         """Check the node, and return whether the setup commands must run."""

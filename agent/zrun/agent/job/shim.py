@@ -57,7 +57,7 @@ class ShimLink:
         self._log_file = job.storage.node_dir / "keeper.log"
         self._log_start = 0
         """Earlier bytes of the log are from previous shims."""
-        self._kills = 0
+        self._kill_number = 0
         """The number of the latest kill. `job.shim.spawned` is that of the latest spawn."""
         self._closing = False
         self.lease_s = 0.0
@@ -108,11 +108,11 @@ class ShimLink:
             job.feed(e.CleanupFinished([]))
             return
 
-        self._kills += 1
+        self._kill_number += 1
         succeeded = bool(record.workers) and all(worker.exit_code == 0 for worker in record.workers.values())
         # *Strays* are processes that the script has left running. Plain torchrun would let them live, so a job that
         # stands in for it names them in a warning.
-        job.shim.kill(self._kills, name_strays=succeeded and (job.spec.torchrun is not None or job.spec.observe))
+        job.shim.kill(self._kill_number, name_strays=succeeded and (job.spec.torchrun is not None or job.spec.observe))
 
     async def close(self) -> None:
         self._closing = True
@@ -161,7 +161,7 @@ class ShimLink:
             case "not-spawned":
                 self._not_spawned(message)
 
-            case "swept" if message["id"] == self._kills:
+            case "swept" if message["id"] == self._kill_number:
                 if strays := message.get("strays"):
                     job.warn(f"killed what the script left running, which it must wait for: {'; '.join(strays[:5])}")
                 if job.attempt is not None:

@@ -49,7 +49,7 @@ class SnapshotWriter:
         arguments = [str(node_rank), str(self.status_file)]
         argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", *arguments]
         # Not in the working directory, where a file such as queue.py would shadow a standard module.
-        job.shim.spawn(NAME, argv, environment, str(self._log.parent), self._log, None)
+        job.shim.spawn(NAME, argv, environment, str(self._log.parent), self._log, ranks=None)
         self._spawn_id = job.shim.spawned
         self._pid = None
 
@@ -78,7 +78,7 @@ class SnapshotWriter:
         self.failed(": ".join([f"the writer ended with {how}", *lines[-1:]]))
 
     def failed(self, why: str) -> None:
-        self._report(Persisted(0, error=why))
+        self._report(Persisted(request=0, error=why))
 
     def _report(self, result: Persisted) -> None:
         """Pass on the result, unless the writer was cancelled. The state machine replaces its request number, 0."""

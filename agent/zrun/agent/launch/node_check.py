@@ -43,14 +43,15 @@ async def run_check(
         port = check.port or free_port()
     except LaunchError as error:
         return CheckOutcome("startup", str(error))
-    if not check.port:
+    hosts_store = not check.port
+    if hosts_store:
         report_port(port)
 
     # The script's arguments are the store's address and port, rank, world size, GPU (-1 for none) and time limit.
     script = torchrun.find_rank_packages()["worker"] / "node_check.py"
     process_count = check.gpus or 1
     limit_s = math.ceil(STARTUP_S + check.timeout_s) + 5
-    first_rank = process_count if check.port else 0
+    first_rank = 0 if hosts_store else process_count
     command = [torchrun.python_of(spec), str(script), check.addresses[0], str(port)]
     commands = []
     for local_rank in range(process_count):
@@ -75,7 +76,9 @@ async def run_check(
 def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, str]) -> dict[str, str]:
     """Select the same devices and network as for the job's ranks."""
     # Launchers' variables, such as RANK, are dropped. `asked` keeps tuning variables that the job sets itself.
-    variables = env.without_launchers(submitted_env)[0] | env.without_launchers(spec.env, asked=True)[0]
+    submitted_variables, _ = env.without_launchers(submitted_env)
+    job_variables, _ = env.without_launchers(spec.env, asked=True)
+    variables = submitted_variables | job_variables
     if (selection := torchrun.device_selection(spec, submitted_env)) is not None:
         variables[torchrun.GPUS] = selection
     variables |= torchrun.visible_devices_env(check.devices, env.get(torchrun.GPUS))
@@ -83,7 +86,7 @@ def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, st
     peers = [Peer("", address) for address in check.addresses]
     plan = LaunchPlan(
         attempt=0,
-        node_rank=1 if check.port else 0,
+        node_rank=1 if check.port else 0,  # the store's host, which is given no port, comes first
         nnodes=2,
         nproc=check.gpus,
         master_addr=check.addresses[0],

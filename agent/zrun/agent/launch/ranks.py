@@ -136,7 +136,7 @@ class RankLauncher:
         self._ready: dict[int, int] = {}
         self._importing: dict[int, int] = {}
         """Like `_ready`, this maps ranks to their standbys' pids."""
-        self._paced = False
+        self._has_head_start = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
 
         self._launch: LaunchConfig | None = None
@@ -173,7 +173,7 @@ class RankLauncher:
             if self._has_ready_standbys(launch):
                 self._activate(shim, launch)
                 return "standbys"
-            if self._paced and self._made_for == _standby_key(launch):
+            if self._has_head_start and self._made_for == _standby_key(launch):
                 self._hurry_standbys(shim)
                 return "standbys, once they are ready"
 
@@ -202,7 +202,7 @@ class RankLauncher:
         shim.activate(configs, host, port, rank_offset)
 
     def _hurry_standbys(self, shim: ShimClient) -> None:
-        self._paced = False
+        self._has_head_start = False
         self._launch_waits = True
         shim.hurry_standbys()
 
@@ -247,7 +247,7 @@ class RankLauncher:
 
         self._made_for = _standby_key(launch)
         self._ready = {}
-        self._paced = True
+        self._has_head_start = True
         # A paced standby yields the CPU to the training. WANTED makes it import at full speed.
         flags = () if launch.spec.standby.paced else (WANTED,)
         self._spawn_standbys(shim, launch, launch.ranks, *flags)
@@ -275,7 +275,7 @@ class RankLauncher:
         self._made_for = None
         self._ready = {}
         self._importing = {}
-        self._paced = False
+        self._has_head_start = False
         self._launch_waits = False
 
     # --- the shim's answers

@@ -75,7 +75,7 @@ class AttemptLogs:
         self._sinks: list[LogFile | DeferredLog] = []
         """What the spools write to: each of `_files`, behind a DeferredLog if there is a storage thread."""
         self._offset_files: dict[int, OffsetFile] = {}
-        self._first = 0
+        self._next_position = 0
         """The position of the rank that the next poll serves first."""
         self.is_behind = False
         """The last poll has left output unread."""
@@ -85,7 +85,7 @@ class AttemptLogs:
         """Errors have their own queue, so that warnings cannot crowd them out."""
         self._steps = steps or LogSteps(None)
         self.communicator_errors = CommunicatorErrors({})
-        self._dropped = 0
+        self._dropped_alerts = 0
         self._last_error = ""
 
         self.metrics = MetricLog(paths, [], cap_bytes * len(ranks), warn, redactor, storage)
@@ -126,8 +126,8 @@ class AttemptLogs:
         self.metrics.poll()
 
         pending_ranks = list(self._spools)
-        pending_ranks = pending_ranks[self._first :] + pending_ranks[: self._first]
-        self._first = (self._first + 1) % max(1, len(pending_ranks))
+        pending_ranks = pending_ranks[self._next_position :] + pending_ranks[: self._next_position]
+        self._next_position = (self._next_position + 1) % max(1, len(pending_ranks))
         until = time.monotonic() + POLL_S
         while pending_ranks and time.monotonic() < until:
             # Each round converts one block per spool, and keeps the ranks that may have more.
@@ -166,10 +166,10 @@ class AttemptLogs:
     def take_alerts(self) -> tuple[list[WarnLine], int]:
         """Return the warnings and errors since the last call, and the number dropped."""
         alerts = sorted([*self._warnings, *self._errors], key=_TIME)
-        dropped = self._dropped
+        dropped = self._dropped_alerts
         self._warnings = []
         self._errors = []
-        self._dropped = 0
+        self._dropped_alerts = 0
         return alerts, dropped
 
     def close(self) -> None:
@@ -207,7 +207,7 @@ class AttemptLogs:
                 WarnLine(self._job, self._attempt, rank, alert.at, alert.level, text[:MAX_FORWARDED_LENGTH])
                 for text in texts
             ]
-            self._dropped += alert.count - len(texts)
+            self._dropped_alerts += alert.count - len(texts)
 
 
 def cap_per_rank(max_size_bytes: int, ranks: int) -> int:

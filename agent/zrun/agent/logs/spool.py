@@ -74,7 +74,7 @@ class Spool:
 
         self._file: int | None = None
         self._has_more = False
-        self._left_out = 0
+        self._skipped_bytes = 0
         """Skipped bytes that the log does not mention yet."""
         self._bar_since: float | None = None
         """Monotonic time since which the pending output has had no newline."""
@@ -186,10 +186,12 @@ class Spool:
         size, _ = self._stat()
         if size - self._offset > self._sink.cap:
             self._skip_to_tail(size)
-        if self._left_out:
+        if self._skipped_bytes:
             why = "written faster than read"
-            self.append_message(f"[zrun: {self._left_out} bytes of {self._stream} left out here: {why}]", "warning")
-            self._left_out = 0
+            self.append_message(
+                f"[zrun: {self._skipped_bytes} bytes of {self._stream} left out here: {why}]", "warning"
+            )
+            self._skipped_bytes = 0
 
     def _skip_to_tail(self, size: int) -> None:
         """Jump to the first line within the last quarter of the cap, and take its step from the markers before it."""
@@ -202,7 +204,7 @@ class Spool:
         splitter = self._splitter
         left_out = tail_start + end - self._offset
         splitter.follow_marks(marks)
-        self._left_out += left_out
+        self._skipped_bytes += left_out
         # If the block has no newline, the jump lands inside an overlong line.
         splitter.cutting = not end
         self._advance(left_out)

@@ -89,9 +89,8 @@ class LogFile:
             self._cut_at(recorded_size)  # unrecorded lines from a crashed agent are converted again
         last_piece = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
         torn_bytes = len(last_piece) - (last_piece.rfind(b"\n") + 1)
-        if torn_bytes and (
-            torn_bytes < len(last_piece) or len(last_piece) == self._size
-        ):  # an agent died in the middle of a line
+        has_line_start = torn_bytes < len(last_piece) or len(last_piece) == self._size
+        if torn_bytes and has_line_start:  # an agent died in the middle of a line
             self._cut_at(self._size - torn_bytes)
 
         if recorded_size is None:
