@@ -54,8 +54,9 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory. A file that any rank writes is a result instead, and gets a mark. Only with
-    `marks_new_files` does that include a file that did not exist, because each rank may write its own shards.
+    or lie below the working directory. A file that any rank writes is a *result* instead. It gets a *mark* in the run
+    directory, so that its changes are not reported as edits. A file that did not exist yet is marked only with
+    `marks_new_files`, which is for rank 0, because each rank may write its own shards.
 
     The script's threads wait for the run directory only while it answers. Writes that meet a stall follow after it.
     """
@@ -79,7 +80,7 @@ class Sources:
         return StorageThread()
 
     def edited(self) -> list[str]:
-        """The files that differ from the previous attempt's record."""
+        """Return the files that differ from the previous attempt's record, and keep their new digests for this one."""
         previous = sources.read(self._record)
         self._digests = sources.digests(previous)
         return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
@@ -94,7 +95,7 @@ class Sources:
                     self.add([file])
 
     def _may_be_settings(self, file: str) -> bool:
-        """Libraries and tools keep theirs in site-packages and in hidden folders."""
+        """Whether the file may hold the script's settings. Site-packages and hidden folders have those of tools."""
         if file in self._named:
             return True
         if not file.startswith(self._below_workdir) or file.startswith(f"{self._run.root}/"):
@@ -129,7 +130,7 @@ class Sources:
                 }
                 if folder.is_dir():
                     self._digests[str(folder)] = sources.OUTPUT
-                self.add(())
+                self.add(())  # only to write the record
 
     def add(self, files: Iterable[str]) -> None:
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
@@ -185,6 +186,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
     if not env.get(env.RUN_DIR) or rank.heartbeat is None:
         return
     with Guard("the source file audit", rank.warn):
+        # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
         named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
         watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named, marks_new_files=rank.rank == 0)
         _writers[:] = [watched]
@@ -214,6 +216,7 @@ def writes_to(folder: Path) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
+        """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
         is_open = event == "open"
         if rank.child or not _writers:
             return

@@ -87,6 +87,9 @@ class Checkpointer:
         the newest step that this job is known to have saved here. `aborted` returns whether zrun has aborted a
         communicator. `finite_loss` returns whether this rank's newest loss is finite, if it has one. `on_misfit` gets
         the reasons why a restarted script could not load a captured state.
+
+        With `fresh`, the restore ignores snapshots and other runs' checkpoints. `allow_changed` names the mismatches
+        with a checkpoint that the user accepts.
         """
         self.directory = directory
         self.attempt = attempt
@@ -119,12 +122,15 @@ class Checkpointer:
         self._saver = DiskSaver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
+        # Ranks that cannot reach the directory send their shards to the first node.
         self._saver.collect = first_node.collect if self.unshared else None
         self._background = BackgroundTask("zrun-saver")
         self._may_write = threading.Event()
+        """The background write waits for this event, for at most the `hold_s` of its request."""
         self._on_end = on_end
         self._committed = committed
         self._flight: SaveOutcome | None = None
+        """The outcome of the save in flight, which the background thread fills in."""
 
         self._starts_elsewhere = False
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
@@ -149,6 +155,7 @@ class Checkpointer:
     def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
         """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore."""
         self.untrack_frozen()
+        # Take the maximum over all ranks, so that they decide alike. One rank's refusal to store counts for all.
         size, refused = self._consensus.largest([frozen_bytes(train_state), not may_store])
         if size >= least_bytes:
             store = None if refused or self.unshared else store_in(self.directory)
@@ -171,7 +178,7 @@ class Checkpointer:
                 self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
 
         self._run_on_rank_zero(act)
-        self._fresh = True  # ignores the snapshots, which the claim then overtakes
+        self._fresh = True  # the snapshots are newer than `step`, so the restore must ignore them
 
     def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Return the JSON result of `act` on every rank, or raise CheckpointError there if it has failed."""
@@ -283,14 +290,15 @@ class Checkpointer:
                     f"disk full: {self.directory} has no space for a claim file; the first save will retry"
                 )
 
+            # The result is not needed yet. The call probes how a checkpoint can be committed on this storage.
             with suppress(OSError):  # the first save then tries again
                 commit.commits_by_manifest(self.directory)
             self._sweep(token.attempt)
             return [token.attempt, token.device, token.by]
 
-        number, device, by = self._run_on_rank_zero(act)
-        self.attempt = number
-        self._claim = FencingToken(self._job, number, resumed_step, device, by=by)
+        attempt, device, by = self._run_on_rank_zero(act)
+        self.attempt = attempt
+        self._claim = FencingToken(self._job, attempt, resumed_step, device, by=by)
 
     def take_over(self, previous: "Checkpointer") -> None:
         """Replace a checkpointer of this process. An attempt can claim the directory only once."""
@@ -390,7 +398,7 @@ class Checkpointer:
         self._may_write.clear()
         self._background.start(lambda: self._commit_in_background(staged, identity, claim, flight, hold_s))
         self._flight = flight
-        if staged.live:
+        if staged.live:  # there was no memory for a copy, so the write reads the script's own tensors
             self._wait_for_live(staged)
 
     def start_writing(self) -> None:
@@ -423,11 +431,13 @@ class Checkpointer:
     ) -> None:
         """Write and commit in the background. Any exception is stored for `settle`."""
         self._may_write.wait(hold_s)
+        # The save's duration includes the time for which `request` blocked, but not the hold.
         started = time.monotonic() - flight.blocked_s
         try:
             # The maximum over all ranks acts as an "or". The loss counts as finite if every rank that has a loss says
             # so, and is unknown if no rank has one.
             facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
+            # `back` is the Consensus that is reserved for this background thread.
             any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
             flight.is_blocking = bool(any_live)
             identity = replace(identity, finite_loss=not any_non_finite if any_non_finite or any_finite else None)
@@ -492,19 +502,19 @@ def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePat
     CheckpointError without moving anything if the job has no complete checkpoint of `step`.
     """
     drafts.commit_finished(directory, job)  # otherwise the restore would commit it, and resume from there
-    own = [
+    job_checkpoints = [
         checkpoint
         for checkpoint in scan(directory, tensors=False)
         if checkpoint.manifest is None or checkpoint.manifest.job == job
     ]
-    if not any(checkpoint.step == step and checkpoint.state == "complete" for checkpoint in own):
+    if not any(checkpoint.step == step and checkpoint.state == "complete" for checkpoint in job_checkpoints):
         raise CheckpointError(
             f"{directory} has no complete checkpoint of step {step}",
             hint="choose another with `zrun resume --step`",
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
 
-    later = [checkpoint.path for checkpoint in own if checkpoint.step > step]
+    later = [checkpoint.path for checkpoint in job_checkpoints if checkpoint.step > step]
     target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
     for path in later:
         get_storage(directory).move(path, target / path.name)

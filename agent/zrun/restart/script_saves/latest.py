@@ -60,6 +60,7 @@ PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
 
 
 def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
+    """Whether the save has every file that similar `saves` have, and none of the checked files is truncated."""
     files = save.state_files[:_CHECKED_FILES] if save.finished else save.state_files
     return missing(save, saves) is None and all(map(file_types.is_complete, files))
 
@@ -73,8 +74,12 @@ def _without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     trailing_files = set(extra_files(save, saves))
     if not trailing_files:
         return save
-    others = [save.holds.get(path, Holds.WEIGHTS) for path in save.state_files if path not in trailing_files]
-    if reduce(or_, others, Holds(0)) != Holds.WEIGHTS | Holds.OPTIMIZER:  # a file that zrun has not seen may be weights
+    contents_of_others = [
+        save.holds.get(path, Holds.WEIGHTS) for path in save.state_files if path not in trailing_files
+    ]
+    if (
+        reduce(or_, contents_of_others, Holds(0)) != Holds.WEIGHTS | Holds.OPTIMIZER
+    ):  # a file that zrun has not seen may be weights
         trailing_files = {path for path in trailing_files if not file_types.is_complete(path)}
     return replace(save, files={path: kind for path, kind in save.files.items() if path not in trailing_files})
 
@@ -174,6 +179,7 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
 def _main_file(save: Save) -> Path | None:
     """Return a file that holds all that the save has of the training, unless each rank has written its own."""
     files = save.state_files
+    # If zrun has seen weights in no file, what it has seen is no guide. Unseen files count as holding everything.
     holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
     everything = reduce(or_, (holds.get(path, 0) for path in files))
     full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
@@ -186,7 +192,8 @@ def _main_file(save: Save) -> Path | None:
 def _number(names: list[str], step: int) -> int | None:
     """Return the number by which the script knows the save of `step`, if its `names` make that clear.
 
-    Scripts count from 0 or 1, or count epochs or batches.
+    A number within 1 of `step` wins, because scripts count from 0 or 1. Otherwise a name's only number is taken, which
+    may count epochs or batches.
     """
     numbers_by_name = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
     for numbers in numbers_by_name:
@@ -223,6 +230,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     outermost_folders = [folder for folder in folders if folder.parent not in folders]
     for path in [*outermost_folders, *loose]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
+        # The first place is in `preserved`, and the fallback is near the file. If either exists, it was moved before.
         places = kept_files.places(preserved, name, path.parent)
         if path.exists() and not any(map(Path.exists, places)):
             with contextlib.suppress(OSError):

@@ -23,6 +23,7 @@ from zrun.watch.steps.optimizers import optimizer_steps_of
 
 def install_torch(patches: Patches, rank: RankContext) -> None:
     if (tracker := hooks.installed()) is not None:
+        # `Archives` follows the zip files that the script opens, because it may save into one of their members.
         tracker.listeners.insert(0, rank.part(Archives).on_event)
     patches.around("save", partial(_save, ("obj", "f")))
 
@@ -55,6 +56,7 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
 
     response, error = yield
     if error is None:
+        # The call returns a future, or in newer versions of torch an object with one for the upload.
         getattr(response, "upload_completion", response).add_done_callback(on_done)
     else:
         tracker.end_async_save(save, succeeded=False)
@@ -69,6 +71,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
         # If the disk is full, zrun frees the space that it holds there, and the write is repeated.
         write = partial(room.retrying, write, file)
 
+    # While the tracker is `paused`, it ignores file events, so the write below is not reported twice.
     tracker = hooks.current()
     if tracker is None:
         return write()
@@ -84,9 +87,10 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
     archive = tracker.rank.part(Archives).behind(file) if path is None else None
     if archive is not None:
         path = archive.path
-    if path is None or path.suffix == ".distcp":  # those get one call per tensor
+    if path is None or path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
         return
 
+    # Weights are recognized by having the shapes of the trained parameters.
     trained_shapes = {
         tuple(parameter.shape) for group in optimizer_steps_of(tracker.rank).optimized() for parameter in group
     }

@@ -33,7 +33,9 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _RESUMES: Final = re.compile(r"^(?!.*\b(not|no|without|instead|don't)\b).*\b(resum(e|es|ing)|continue training)\b")
+"""Matches a help text that speaks of resuming, and has no negation."""
 _OTHER_MEANING: Final = re.compile(r"wandb|w&b|mlflow|download|\bid\b")
+"""Matches the help of an option that resumes something other than the training."""
 _FOLDER: Final = re.compile(r"(?<![a-z])(dir|directory|folder)(?![a-z])")
 _KEYWORDS: Final = ("auto", "latest", "last")
 _ON: Final = ("1", "true", "yes", "y", "on")
@@ -65,6 +67,7 @@ class _Filler:
     def parse(self, original: Callable[..., Any], parser: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Stand in for argparse's `_parse_known_args`: parse as always, and then fill in the option if that is due."""
         command_line = list(words)
+        # A library's parser gets other words. The script's gets the command line or a part of it.
         is_scripts_parser = (
             bool(self._depth) or command_line in (sys.argv[1:], self._left_over) or _is_part(command_line, sys.argv[1:])
         )
@@ -110,6 +113,7 @@ class _Filler:
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
         if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
+        # `choose` gives the index of this attempt's candidate.
         for values in candidates[self._handover.choose(len(candidates)) :]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
                 action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse
@@ -164,7 +168,7 @@ def _resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
         action
         for action in parser._actions  # noqa: SLF001 - no public list
         if action.option_strings
-        and (action.nargs != 0 or action.const is not False)
+        and (action.nargs != 0 or action.const is not False)  # no `store_false` flag
         and not _OTHER_MEANING.search(_help(action))
     ]
     usual = [option for option in options if resume_names.USUAL.fullmatch(_name(option))]
@@ -207,7 +211,7 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
         return [[switch]]
     if action.choices is not None:
         return [[str(choice)] for choice in action.choices if str(choice) in _KEYWORDS]
-    if action.nargs not in (None, "?", 1) or "epoch" in name:  # the saved epoch, or the next one
+    if action.nargs not in (None, "?", 1) or "epoch" in name:  # it is unclear if the saved or the next epoch is meant
         return []
 
     if _placeholder(action) == "{step}":

@@ -78,7 +78,7 @@ class Shield:
         if self._thread != threading.get_ident():
             return
         if event.is_removal and event.path in self._extras.deleted and not os.path.lexists(event.path):
-            # The program has kept the path in a list, and its deletion must not fail because zrun was first.
+            # The program deletes an extra save that zrun has deleted already. Recreate the path, or the call fails.
             self._extras.deleted.discard(event.path)
             event.recreate()
         elif self._forced:
@@ -98,6 +98,7 @@ class Shield:
             self._created.append(event.path)
         for path, _ in event.changes():
             if self._is_earlier_checkpoint(path):
+                # A deletion or rename must still find the file, so that is held through a hard link.
                 self._hold(path, kept_files.move if event.operation is Operation.WRITE else kept_files.link)
                 if event.operation is Operation.MOVE and path != event.target:
                     self._renamed.add(path)
@@ -105,8 +106,8 @@ class Shield:
                 self._created.append(path)
 
     def _is_earlier_checkpoint(self, path: Path) -> bool:
-        is_known = any(map(path.is_relative_to, (*self._held, *self._created)))
-        if is_known or not os.path.lexists(path):
+        is_held_or_new = any(map(path.is_relative_to, (*self._held, *self._created)))
+        if is_held_or_new or not os.path.lexists(path):
             return False
         return _may_be_checkpoint(path) and path.lstat().st_mtime < self._began_at
 
@@ -224,7 +225,8 @@ def _may_be_checkpoint(path: Path) -> bool:
 def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
     """Move the held file from `place` back to `path`.
 
-    What is in the way goes `aside`, or else goes with `place`. Raises FileExistsError on all but the first rank.
+    Whatever is at `path` now moves to `aside`, or else into the folder of `place`, with which it is deleted later.
+    Raises FileExistsError on every rank but the first to get here.
     """
     replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
     # Only one rank can create the folder, and `lstat` raises if another has already put the file back.

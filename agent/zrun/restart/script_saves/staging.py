@@ -1,4 +1,8 @@
-"""Has an extra save written in a hidden folder beside its place, and renames it once it is complete."""
+"""Has an extra save written in a hidden folder beside its place, and renames it once it is complete.
+
+An *extra save* is a checkpoint that the program writes at zrun's request. `ExtraSaves` keeps the list of them. Inside
+its `untracked()`, file operations are zrun's own, and are not recorded as the script's.
+"""
 
 import os
 import secrets
@@ -42,7 +46,7 @@ class Staging:
     def writing(self) -> Iterator[None]:
         """Surround the program's save, so that the tracker records its files under their final names."""
         if leads_node():
-            self._extras.note_scratch(self.folder)
+            self._extras.note_scratch(self.folder)  # the next attempt deletes it if a kill leaves it behind
         _current[:] = [self]
         try:
             yield
@@ -69,24 +73,28 @@ class Staging:
             fsync_folder(self.target.parent)
 
     def _move_files(self) -> None:
+        """Publish file by file where a rename is impossible. `changing` leaves a note in case a kill interrupts it."""
         with partial_saves.changing(self._real_target, self.folder, source=self.path):
             moves.move_files(self.path, self.target)
         self._extras.record_follow_up(self.target)  # a bucket may have given the files new times
 
     def _take_in_strays(self) -> None:
-        """A subclass of the program may have put files of its own at the checkpoint's usual place."""
+        """Move into the save any files that the program has written directly to the target, as a subclass may."""
         for stray in list(self.target.iterdir()):
             moves.move(stray, self.path / stray.name)
 
     def publish_own(self, step: int, *, requested: bool) -> bool:
-        """Return whether this rank had anything to rename. It only tries, because NFS may show outdated names."""
+        """Publish this node's part, and return whether there was one.
+
+        The rename is tried without looking first, because NFS may still show a name that rank 0 has renamed.
+        """
         try:
             with self._extras.untracked():
                 self.path.rename(self.target)
                 _sync(self.target)
                 self._extras.record(self.target, step, requested=requested)
         except OSError:
-            self._extras.recognize(self.target, step)
+            self._extras.recognize(self.target, step)  # another rank has recorded the save, and will delete it
             return False
         return True
 

@@ -17,20 +17,21 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _GENERATED: Final = re.compile(r"\bruns/[^/\d]+\d\d_\d\d-\d\d-\d\d_[^/]+$|/version_\d+(?=/|$)")
-"""The part of a directory that Trainer or Lightning generates in every process."""
+"""The part of a directory that is new in every process: Trainer's `runs/Jan01_12-00-00_host`, Lightning's `/version_3`.
+"""
 _FLUSH_S: Final = 5
 """Replaces the default of 120 s. A killed rank loses its buffered events, and their steps may not be repeated."""
 _OTHER_UNIT: Final = 2
-"""A lead that shows that a curve does not count steps."""
+"""A logged step that is this far ahead of zrun's shows that the curve counts something else, such as tokens."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
     observers = Observers(patches, rank)
-    run_ids = RunIds("tensorboard", rank.rank)
+    run_ids = RunIds("tensorboard", rank.rank)  # remembers each writer's directory from one attempt to the next
     purger = _Purger(patches.module, rank)
-    directories: dict[str, str] = {}  # Trainer opens its directory several times
+    directories: dict[str, str] = {}  # requested -> used, because Trainer opens its directory several times
 
     def create(original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
         """Create a SummaryWriter. In place of a newly generated directory, it gets that of the earlier attempt."""
@@ -44,6 +45,7 @@ def install(patches: Patches, rank: RankContext) -> None:
                 previous = directories.get(requested) or run_ids.previous(key)
                 arguments["log_dir"] = previous or arguments.get("log_dir")
             arguments.setdefault("flush_secs", _FLUSH_S)
+            # A script that passes `purge_step` hides its lost steps itself.
             purger.enabled &= arguments.get("purge_step") is None
             args = call.args[1:]
             kwargs = call.kwargs
@@ -88,7 +90,8 @@ class _Purger:
         if not current_step and not global_step:
             return  # hyperparameters, or an evaluation before training
 
-        # The files of several ranks are read in any order.
+        # Only rank 0 may write a marker, because the files of several ranks are read in any order. Any other rank
+        # records _OTHER_UNIT, which rules out a marker in this directory.
         knows_step = training_of(rank).has_restored and rank.rank == 0
         lead = max(-1, min(int(global_step) - current_step, _OTHER_UNIT)) if knows_step else _OTHER_UNIT
         if directory in self._leads and lead <= self._leads[directory]:

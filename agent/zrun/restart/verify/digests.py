@@ -80,10 +80,11 @@ def _encode(values: list[float]) -> str:
 
 
 def _accepted(entry: str) -> set[str]:
-    """The entry, and what it becomes in a save in float16 or bfloat16."""
+    """Return the entries that count as equal to this one: itself, and its roundings to float16 and bfloat16."""
     import torch
 
     shape, _, text = entry.partition(":")
+    # A float32 has 8 hexadecimal digits.
     values = torch.tensor(struct.unpack(f"<{len(text) // 8}f", bytes.fromhex(text)), dtype=torch.float32, device="cpu")
     return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
 
@@ -109,6 +110,7 @@ def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComp
     # An unmatched tensor differs only if a live one of the same shape can be its counterpart.
     live_names_by_shape: dict[str, list[str]] = defaultdict(list)
     for name, entry in live.items():
+        # Without names, a live tensor that matches some recorded entry cannot be the counterpart of another.
         if named or entry not in expected_entries:
             live_names_by_shape[_shape(entry)].append(name)
     for name in unmatched:

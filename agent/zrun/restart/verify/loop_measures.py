@@ -27,6 +27,7 @@ def measure_torch_generators() -> dict[str, Any]:
 
 def measure_scaler(optimizer: Any) -> dict[str, Any]:
     """Return the state of a dynamic loss scale."""
+    # An engine such as DeepSpeed scales the loss itself. Its adapter is zrun's access to that state.
     if (adapter := live_objects.adapter_behind(optimizer)) is not None:
         return dict(adapter.state_dict().get("loss_scale", {}))
     return measure_grad_scaler()
@@ -43,7 +44,7 @@ def measure_grad_scaler() -> dict[str, Any]:
 def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
     """Return the magnitudes of a few weights and of their moments.
 
-    The names have the shapes, so that nothing is compared after a change of the sharding.
+    Each is named like `0 of 12 (64, 32)`. Another sharding gives other names, so nothing is compared then.
     """
     weights = list(live_objects.optimized([optimizer]).values())
     magnitudes = {name: _magnitude([weight]) for name, weight in _choose(weights).items()}
@@ -74,7 +75,7 @@ def _magnitude(tensors: list[Any]) -> Any:
 def measure_draws_and_loss() -> dict[Part, dict[str, Any]]:
     """Return a checksum of each global generator, and the scalar of the step's last backward pass."""
     states = measure_torch_generators()
-    states["python"] = hash(random.getstate()[1])
+    states["python"] = hash(random.getstate()[1])  # the tuple of integers, whose hash is the same in every process
     if (numpy := numpy_random()) is not None:
         states["numpy"] = digests.sampled_digest(numpy.get_state(legacy=False))
     loss = latest_loss()

@@ -41,6 +41,7 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
 
 
 def _with_nested(optimizers: list[Any]) -> dict[str, Any]:
+    """Return the optimizers, named "0", "1" and so on, and those that they wrap, named by their path from there."""
     from zrun.restart.models.nested_optimizers import with_nested
 
     return with_nested(
@@ -57,7 +58,7 @@ def _state_tensors(optimizers: list[Any]) -> list[Any]:
 
 
 def _can_read_moments(optimizers: list[Any]) -> bool:
-    """False if the optimizers have more state than counters, and a sample has none of it, as if it is quantized."""
+    """Return False if the optimizers have moments but none can be sampled, for example because they are quantized."""
     moments = [tensor for tensor in _state_tensors(optimizers) if tensor.ndim]
     return not moments or any(digests.readable_part(tensor) is not None for tensor in moments)
 
@@ -82,11 +83,12 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
 
     optimizers = stepped
     live = take(optimizers, None)
-    if not live["rates"] or _differences(recorded, live):  # others have not stepped yet
+    if not live["rates"] or _differences(recorded, live):  # the sampled optimizers may not all have stepped yet
         optimizers = [*stepped, *live_objects.optimizers()]
         live = take(optimizers, None)
 
     uncertain_risks = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
+    # Against another rank's sample, the one certain fault is that this rank has parameters but no state at all.
     if not is_own and (live["state"] or _has_only_empty_shards(stepped)):
         uncertain_risks.add(Risk.OPTIMIZER_DIFFERS)
     differences = _differences(recorded, live)
@@ -97,7 +99,7 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
 
 
 def _has_only_empty_shards(optimizers: list[Any]) -> bool:
-    """Such a rank rightly has no state. FSDP1 can leave all of a small adapter on the other ranks."""
+    """Whether this rank rightly has no state. FSDP1 can leave all of a small LoRA adapter on the other ranks."""
     parameters = live_objects.optimized(optimizers).values()
     return bool(parameters) and not any(live_objects.local_part(parameter).numel() for parameter in parameters)
 

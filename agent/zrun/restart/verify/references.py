@@ -55,15 +55,16 @@ class References:
         return self._node_dir / _FOLDER / f"{save.attempt}-{save.step}-{self._rank}{suffix}"
 
     def _find(self, save: SaveId, rank: object, suffix: str) -> Path | None:
+        """Return a file of the save from any node's folder. `rank` is a number, or "*" for any rank."""
         return min(
             self._node_dir.parent.glob(f"node-*/{_FOLDER}/{save.attempt}-{save.step}-{rank}{suffix}"), default=None
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:
-        partial = self._path(save, f".{os.getpid():06x}.tmp")  # another group may have a rank of this number
-        make_folder(partial.parent)
-        write_text(partial, json.dumps(asdict(reference)))
-        partial.replace(self._path(save, ".json"))
+        temporary = self._path(save, f".{os.getpid():06x}.tmp")  # another group may have a rank of this number
+        make_folder(temporary.parent)
+        write_text(temporary, json.dumps(asdict(reference)))
+        temporary.replace(self._path(save, ".json"))
         self._written.add(save)
 
     def read(self, save: SaveId) -> Reference | None:
@@ -89,19 +90,19 @@ class References:
 
         self.drop_corrections(keep=_KEPT_CORRECTIONS - 1)
         path = self._path(save, ".pt")
-        partial = self._path(save, ".tmp")
+        temporary = self._path(save, ".tmp")
         if shutil.disk_usage(path.parent).free < 8 * sum(tensor.nbytes for tensor in tensors.values()):
             return  # the next checkpoint needs the space, and it has the optimizer's state too
         try:
-            torch.save({name: tensor.detach() for name, tensor in tensors.items()}, partial)
-            self._corrections.append(partial.replace(path))
+            torch.save({name: tensor.detach() for name, tensor in tensors.items()}, temporary)
+            self._corrections.append(temporary.replace(path))
         finally:
-            partial.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
 
     def read_correction(self, save: SaveId) -> dict[str, Any]:
         import torch
 
-        path = self._find(save, 0, ".pt")
+        path = self._find(save, 0, ".pt")  # only rank 0 writes corrections
         return torch.load(path, map_location="cpu", weights_only=True, mmap=True) if path else {}
 
     def drop_corrections(self, keep: int = 0) -> None:

@@ -29,7 +29,7 @@ DEVICE_TOLERANCE: Final = 2e-2
 STATE_TOLERANCE: Final = 1e-5
 """For sums of values that are restored exactly."""
 _STATE_PARTS: Final = (Part.SCALER, Part.WEIGHTS, Part.MOMENTS)
-"""They are those of the save only until the first update."""
+"""These parts are compared in the first step only, because the first update changes them."""
 _STATE_HINT: Final = "Check that no callback resets a part of the training's state in its first step."
 _ORDER_HINT: Final = (
     "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
@@ -99,6 +99,7 @@ class RepeatedSteps:
                 self.records.clear()
                 continue
 
+            # The evidence is a pair: what identifies the step's samples in the earlier attempt, and in this one.
             evidence = None
             if step <= self._last_step_with_samples and self._has_same_layout(step, batches):
                 evidence = (indices, batches.used_in(step)) if indices else self._stream.evidence(step, batches)
@@ -108,7 +109,7 @@ class RepeatedSteps:
 
             comparison = self._compare(before, now)
             if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
-                self._last_step_with_samples = 0
+                self._last_step_with_samples = 0  # the records are not comparable here, so stop comparing samples
             results += self._conclude(comparison)
         self._compared_step = newest.step
         return results
@@ -138,7 +139,10 @@ class RepeatedSteps:
         return [result]
 
     def judge(self, comparison: StepComparison) -> Result | None:
-        """The data is verified if nothing differs, and the samples or the loss are identical."""
+        """Return a risk for the first part that differs.
+
+        If none does, return Agreed.DATA provided that the samples or the loss are identical, and otherwise None.
+        """
         if not comparison.changes:
             return Agreed.DATA if comparison.identical & {Part.SAMPLES, Part.LOSSES} else None
 
@@ -153,6 +157,7 @@ class RepeatedSteps:
         if not self._earlier_batches.used_in(comparison.step):
             return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
 
+        # The samples differ. Note those that this epoch had used before the save, for `epoch_ended` to count repeats.
         passes = self._earlier_batches.passes
         steps_before_save = [
             earlier_step
@@ -166,7 +171,7 @@ class RepeatedSteps:
         return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
 
     def epoch_ended(self) -> list[Result]:
-        """On rank 0, count the samples that it has now used twice."""
+        """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
         rank = self._rank
         trained_samples = self._trained
         self._trained = set()
@@ -192,10 +197,10 @@ class RepeatedSteps:
 
 
 class ScriptSteps(RepeatedSteps):
-    """After a plain script's own resume, which is verified only if the loss was compared too.
+    """Judges the steps after a plain script's own resume, which counts as verified only if the loss was compared too.
 
-    Most scripts restore no generator, and many need none. So one counts only if each recorded step has drawn from it,
-    and the loss is not identical.
+    Most scripts restore no random generator, and many need none. So a generator that differs is reported only if each
+    recorded step has drawn from it, and the loss is not identical.
     """
 
     def __init__(

@@ -69,13 +69,14 @@ _HINTS: Final = {
 class FoundRisk(NamedTuple):
     risk: Risk
     what: str
-    """Omits ranks and values, so that the reports of all ranks merge into one."""
+    """The message. It omits ranks and values, so that the reports of all ranks merge into one."""
     hint: str = ""
     """Replaces the risk's usual hint."""
 
     def report(self, rank: RankContext) -> None:
         """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
         hint = self.hint or hint_for(self.risk)
+        # zrun sees such a loop only through its optimizers, and cannot save it. The hint then suggests a Session.
         is_plain_loop = training_of(rank).source is StepSource.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
         if self.risk in _OF_OWN_RESUME and is_plain_loop:
             hint = f"{hint.rstrip('.')}. {SESSION_ADVICE}"
@@ -97,7 +98,7 @@ class Agreed(Enum):
 
 
 Result = FoundRisk | Agreed
-"""What a check returns, in a list. One that cannot tell returns neither."""
+"""A check returns a list of these. The list is empty if the check cannot tell."""
 
 
 def hint_for(risk: Risk) -> str:

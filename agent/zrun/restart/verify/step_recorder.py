@@ -49,8 +49,11 @@ class StepRecorder:
         self._storage = storage
         self._pid = os.getpid()
         self._reports = Reports(self._deliver)
+        """Copies values from the device without waiting, and calls `_deliver` once they are on the host."""
 
     def add(self, step: int, parts: Mapping[Part, Mapping[str, Any]], *, after_checkpoint: bool = False) -> None:
+        """Record measurements such as {Part.LOSSES: {"loss": tensor}}."""
+        # `Reports` takes one flat dict. `_deliver` takes the kind of file out of it, and rebuilds the parts.
         values = {f"{part}/{name}": value for part, named in parts.items() for name, value in named.items()}
         self._reports.add(step, values | {"file": "saved" if after_checkpoint else "recent"})
         self.flush(wait=False)

@@ -11,6 +11,13 @@ optimizers at one save. For a checkpoint of the script's after step 100, the ord
                 from step 101 on      _follow_step compares the repeated steps with their records
 
 The weights are not `comparable` during the capture of a CUDA graph, or if zrun's hook may run after the update.
+
+These fields of a `Resume` decide what a check may do:
+
+    candidates   the reference of each save that the script may have loaded, newest first
+    by_zrun      zrun has started the resume unasked, so weights that differ end the job
+    shared       all ranks see the same references, so they can repair weights and continue the step count alike
+    reload       loads the weights in another way, if they differ
 """
 
 import time
@@ -99,7 +106,6 @@ class Verifier:
         If A, B and A make the calls 7, 8 and 9, this is 7. An optimizer whose last call is older is no longer in use.
         """
 
-        """The number of the call at which the optimizer that stepped last had stepped the time before."""
         self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
         """The TrainState that zrun has restored, with its digest and its optimizers' sample, until they are compared.
         """
@@ -186,6 +192,7 @@ class Verifier:
             optimizers = optimizer_state.take(state.optimizers.values())
             self._restored = weakref.ref(state), digests.take(_weights_of(state)), optimizers
             if not self._training.uses_session:  # it measures its steps
+                # There are no measured values to compare. The samples come from one of the last three attempts.
                 self.repeats = RepeatedSteps(self._rank, step, {}, range(self._rank.attempt - 1, 0, -1)[:3])
 
     def framework_restored(self, save: SaveId) -> None:
@@ -218,6 +225,7 @@ class Verifier:
         is_compared = self.repeats is not None and step in self.repeats.records
         if step in self._to_record or is_compared:
             parts = self._take_measures(step, optimizer)
+            # The recorder calls its listener once the values have reached the host, which fills `measured`.
             self.recorder.listener = lambda record: measured.add(record.parts if record.step == step else {})
             self.recorder.add(step, parts, after_checkpoint=self._to_record.pop(step, False))
             self._is_recording = True
@@ -228,6 +236,7 @@ class Verifier:
     def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
         from zrun.restart.verify import loop_measures  # it imports torch
 
+        # If the hook `is_late`, the update may have happened already.
         sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
         if self._training.source is StepSource.FRAMEWORK:
             parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}
@@ -242,13 +251,15 @@ class Verifier:
         return parts
 
     def _new_reference(self, digest: Digest) -> Reference:
-        swaps = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)  # schedule-free optimizers
+        swaps_weights = any(
+            hasattr(optimizer, "eval") for optimizer in self._weights.optimizers
+        )  # schedule-free optimizers
         return Reference(
             self._rank.rank,
             self._rank.world_size,
             named=self._weights.model is not None,
             saved=digest,
-            reliable=not (self._changes_weights or swaps),
+            reliable=not (self._changes_weights or swaps_weights),
             optimizer=self._sample_optimizers(),
         )
 
@@ -326,7 +337,7 @@ class Verifier:
 
     def _continue_from_state(self, optimizer: Any, *, is_new_stage: bool) -> None:
         """Complete the record of a save, and compare the state of a resume."""
-        opened = self._open_save
+        open_save = self._open_save
         resume = self._resume
         resume_finder = self._resume_finder if self._looks_for_resume else None
         self._open_save = None
@@ -335,9 +346,9 @@ class Verifier:
 
         with self.guard, self._paused():
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
-            if opened and self._references is not None:
-                save, reference = opened
-                if is_new_stage:  # it needs none of the old state
+            if open_save and self._references is not None:
+                save, reference = open_save
+                if is_new_stage:  # a new optimizer takes over, so a resume need not restore the old one's state
                     self._references.write(save, replace(reference, optimizer=None))
                 elif comparable:
                     self._complete_reference(self._references, save, reference)
@@ -366,7 +377,9 @@ class Verifier:
             self._report(self.repeats.epoch_ended())
 
     def check_restored(self, *, after_hooks: bool) -> None:
-        """Compare with what was `restored`, once. Before an update, the script's loop may have had cause to change it.
+        """Compare the state, once, with the record that `restored` has made.
+
+        A difference counts only `after_hooks`. By the first update, the script's loop may have made it on purpose.
 
         Raises:
             ResumeRiskError: If the weights differ `after_hooks` for the start of training, which an uninterrupted run
@@ -400,11 +413,11 @@ class Verifier:
             return True
         with self.guard:
             results = [self._weights.compare(reference) for reference in resume.candidates.values()]
-            allowed = [0 if resume.after_warm_up else len(result.equal) for result in results]
+            allowed_differences = [0 if resume.after_warm_up else len(result.equal) for result in results]
             return not results or any(
-                len(result.different) <= limit for result, limit in zip(results, allowed, strict=True)
+                len(result.different) <= limit for result, limit in zip(results, allowed_differences, strict=True)
             )
-        return True
+        return True  # the guard has absorbed an error
 
     def check_now(self, resume: Resume, *, comparable: bool) -> None:
         """Check a resume whose next update cannot be awaited. Its steps keep their numbers if the weights differ."""
@@ -499,7 +512,8 @@ class Verifier:
     def _conclude(self, resume: Resume, reference: Reference, result: DigestComparison) -> None:
         """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
         if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
-            # It has loaded the checkpoint. DDP does not synchronize parameters that were unfrozen after wrapping.
+            # The reference is another rank's, and some tensors match, so this rank has loaded the checkpoint. The rest
+            # may rightly differ: DDP does not synchronize parameters that were unfrozen after wrapping.
             result = DigestComparison(result.equal, {}, [*result.missing, *result.different])
         if not result.different:
             self._report([Agreed.WEIGHTS] if result.equal and not result.missing else [])

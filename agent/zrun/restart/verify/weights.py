@@ -56,12 +56,16 @@ class Weights:
         return digests.take(self.trained())
 
     def is_copy_of_rank_zero(self) -> bool:
-        """Whether this is a further rank of a model that DDP keeps equal to that of rank 0."""
+        """Whether this is not rank 0, and DDP keeps its model equal to that of rank 0."""
         model = self.model
         return bool(self._rank.rank and model is not None and _index(model).synced)
 
     def compare(self, reference: Reference) -> DigestComparison:
-        """Compare the weights with those that training had continued from. The result is empty if it cannot."""
+        """Compare the weights with those that training had continued from after the save.
+
+        Those are `reference.saved`, overlaid with what the script had `changed` before its next update. The result is
+        empty if the reference is unreliable, or if one side has names and the other only positions.
+        """
         has_names = self.model is not None
         if not reference.reliable or reference.named != has_names:
             return DigestComparison()
@@ -114,6 +118,7 @@ class Weights:
         if (model := self.model) is None:
             return False
         index = _index(model)
+        # `adapters` describes the model's engines, such as DeepSpeed. `synced` names the parameters DDP keeps equal.
         return not index.adapters and (self._rank.world_size == 1 or index.synced.issuperset(names))
 
     def repair(self, tensors: Tensors) -> None:

@@ -69,6 +69,7 @@ class LoadedAttributes:
         self.was_loaded = False
         self.paths: set[str] = set()
         self._afterwards: dict[str, Any] = {}
+        """The fingerprint of each attribute just after the framework's latest load."""
 
     @contextmanager
     def watching(self, find: Callable[[], Attributes], guard: Guard) -> Iterator[None]:
@@ -134,6 +135,7 @@ class AttributeState:
         self._clocks = Clocks(self._source)
 
         self._initial: dict[str, tuple[type, type, Any]] = {}
+        """By path: the owner's class, the value's class and the fingerprint, as last taken before the first step."""
         self._objects: dict[str, type] = {}
         """The objects that the set-up and the start hooks create, by path. A restart has them too."""
         self._changed: set[str] = set()
@@ -146,7 +148,9 @@ class AttributeState:
         self._has_stepped = False
         self._restoration: Restoration | None = None
         self._saved_hooks: dict[str, int] | None = None
+        """How many hooks were registered at the save. None unless a restored state has these counts."""
         self._resumed_hooks: dict[str, int] | None = None
+        """How many hooks were registered at the end of the restore."""
 
         survey = self._take_fingerprints(
             lambda path, tensors: _is_small(tensors) and not path.startswith(f"{data}."), by_hook=False
@@ -154,7 +158,7 @@ class AttributeState:
         self._outlines = self._outline(survey)
 
     def training_began(self) -> None:
-        """Call if the start hooks have seen restored weights. The plain values that they set are left to them."""
+        """Call after start hooks that ran on restored weights. Their new tensors get saved, but not plain values."""
         self._take_fingerprints(lambda _, tensors: bool(tensors))
 
     def epoch_began(self) -> None:
@@ -163,7 +167,7 @@ class AttributeState:
             self._take_fingerprints(lambda *_: True)
 
     def step_ended(self) -> None:
-        """After this call's first step, compare the hooks with those at the save, and record what was restored."""
+        """After the first step only, compare the hooks with those at the save, and record what was restored."""
         if self._has_stepped:
             return
         self._has_stepped = True
@@ -238,7 +242,7 @@ class AttributeState:
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = {}
-        exported: set[int] = set()
+        exported_addresses: set[int] = set()
         survey = self._finder.find(self._is_late)
 
         for path, entry in survey.attributes.items():
@@ -251,6 +255,7 @@ class AttributeState:
             try:
                 record, tensors = self._serialize(survey, entry)
             except CheckpointError as error:
+                # "set_up" tells the restore that a restarted script has this object too, though without its changes.
                 is_set_up = not isinstance(entry.value, CONTAINERS) and not self._is_late(path, entry.value)
                 state[path] = {"omitted": str(error), "set_up": is_set_up and not isinstance(entry.value, str)}
                 self._report(entry, str(error))
@@ -259,10 +264,10 @@ class AttributeState:
             addresses = set(map(address, tensors))
             if "state" in record:
                 is_needed = bool(record["state"])
-                exported |= addresses - {0}
+                exported_addresses |= addresses - {0}
             else:
                 # Tensors that a state_dict() has returned already are not saved a second time.
-                is_needed = not addresses or not addresses <= exported
+                is_needed = not addresses or not addresses <= exported_addresses
             if is_needed:
                 state[path] = record
                 if path in self._outlines:
@@ -305,6 +310,7 @@ class AttributeState:
         if is_generator(value):
             return "generator", generators.get_state(value)
 
+        # `cut` has the values that the survey has examined only in part.
         if entry.path in survey.cut and isinstance(value, CONTAINERS):
             raise CheckpointError(f"{entry.key} has more than {survey.max_items} objects, or {TOO_LONG}")
         if not _leaves(value):
@@ -346,6 +352,7 @@ class AttributeState:
         if entry.key == SELF:
             is_loaded = self._restores_state_dicts
         elif not self._finder.loaded.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
+            # A load hook of the script sets this attribute, or one of the attributes that hold it.
             is_loaded = True
 
         if is_loaded:

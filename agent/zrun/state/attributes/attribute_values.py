@@ -41,7 +41,7 @@ _NOT_NUMBERS: Final = SCALARS - {int, float}
 
 
 class Packer:
-    """Packs one attribute. `judge` is None if its clock readings must be kept as they are."""
+    """Packs one attribute. `judge` recognizes clock readings, and is None if they must be kept as they are."""
 
     def __init__(self, survey: AttributeSurvey, attribute: Found, judge: Clocks | None) -> None:
         self._survey = survey
@@ -71,6 +71,7 @@ class Packer:
             # Doubling leaves 0 as it is, and takes an item of a sequence to more than 1.
             return self._pack_dict(value, path, 2 * depth)
 
+        # `paths` maps an object's id to the path at which the survey has entered it.
         owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
         if owner is not None and (owner.holder is None or not isinstance(value, nn.Module)):
             names = [] if owner.holder is None else list(attributes_of(value))
@@ -114,6 +115,7 @@ class Unpacker:
         self._objects = objects
         self._fill = fill
         self._written: set[int] = set()
+        """The ids of the live tensors that have been filled. Two attributes may start out sharing one tensor."""
 
     def merged(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
         """Return a copy of `saved`, made in `live`. `is_reading` recognizes the new process's clock readings."""
@@ -132,6 +134,7 @@ class Unpacker:
         if isinstance(saved, dict):
             return self._dict(live, saved, is_reading)
         if type(saved) in _SEQUENCES:
+            # Pair each saved item with the live one at its position, or with None if there is none.
             pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
             values = [self.merged(old, new, is_reading) for old, new in pairs]
             if isinstance(saved, tuple):
@@ -148,6 +151,7 @@ class Unpacker:
         factory = getattr(live, "default_factory", None)
         items = {}
         for key, item in saved.items():
+            # An inner defaultdict's factory may be a lambda, which was not saved. The outer factory can recreate it.
             needs_template = key not in before and factory is not None and _is_stand_in(item, _DEFAULTS)
             items[key] = self.merged(factory() if needs_template else before.get(key), item, is_reading)  # type: ignore[misc]
         target.clear()
@@ -186,6 +190,7 @@ class Unpacker:
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
 
+        # Writing would overwrite other state, or fail, as it does for inference tensors and expanded ones.
         if id(live) in self._written or self._finder.is_known(live) or live.is_inference() or 0 in live.stride():
             duplicate = saved.to(live.device, copy=True)  # `live` must not be written
             return live if address(live) and torch.equal(live, duplicate) else duplicate

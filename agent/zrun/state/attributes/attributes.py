@@ -70,7 +70,7 @@ _PROCESS_BOUND: Final = {"trl": ("_last_loaded_step", "_weave_initialized")}
 _PART_OF_WEIGHT: Final = {"bitsandbytes": ("quant_state",)}
 """By package, the attributes that are saved with a weight. A 4-bit weight's scales have up to an eighth of its size."""
 _SAMPLED_TENSORS: Final = 256
-"""Reading one may wait for the device."""
+"""The most tensors to fingerprint in one container. Reading a tensor may wait for the device."""
 _PROBED_ITEMS: Final = 256
 _PROBED_INNER_ITEMS: Final = 8
 _PROBED_LEVELS: Final = 3
@@ -116,7 +116,11 @@ def _is_own_method(owner: Any, key: str, value: Any) -> bool:
 
 
 class _Names:
-    """The names that a class uses: in the `script`, only in a `framework`, and in the script's load hooks."""
+    """The attribute names that the methods of one class mention, by who mentions them.
+
+    `script` has those in the script's methods, and `framework` those only in a framework's. `loaded` has the names that
+    the script's load hooks may set, and `ignored` those that are never state.
+    """
 
     def __init__(
         self, kind: type, load_hooks: Collection[str], by_member: Callable[[type], dict[str, set[str]]]
@@ -134,7 +138,7 @@ class _Names:
         self.script = set[str]().union(*methods.values())
         self.framework = framework - self.script
         self.inherited = framework
-        """Also those that the script uses too."""
+        """All names that a framework's methods mention, whether or not the script's do too."""
 
         # Follow the load hooks into the methods that they mention. With reflection, they may set any name.
         loaded = [name for name in load_hooks if name in methods]
@@ -219,12 +223,12 @@ class Attributes:
         candidates = {}
         attributes = names.shared | attributes_of(owner)
         is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
-        declared = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
+        metric_states = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
 
         for key, value in attributes.items():
             if _is_own_method(owner, key, value):
                 continue
-            if key in declared:
+            if key in metric_states:
                 may_be_state = True
             elif is_module:  # wrappers and engines put attributes of their own on any module
                 is_named = key in self._named or key in names.script
@@ -274,6 +278,7 @@ class Attributes:
 
         if self._addresses is None:
             self._addresses = set(map(address, self._known.values())) - {0}
+        # The address 0 means that a tensor has no memory. A larger tensor with a `grad_fn` is an activation.
         freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
         return freed or address(value) in self._addresses or (value.grad_fn is not None and value.numel() > 1)
 
@@ -330,13 +335,13 @@ class AttributeSurvey(Walker):
         elif not is_root and not source.is_owner(owner):
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
             if _is_watched(owner) and not is_saved_whole and not source.is_known(owner):
-                self.opaque[entry.path] = owner
+                self.opaque[entry.path] = owner  # `zrun describe` lists these as seen only in part
             return None
 
         if is_stateful(owner):
             is_rebuilt = not is_root and source.is_script(type(owner)) and self._is_late(entry.path, owner)
             if entry.is_attribute and not is_rebuilt:
-                return None
+                return None  # the holder's attribute is saved through this state_dict()
             path = f"{entry.path}.{SELF}"
             if not is_rebuilt and not source.is_exempt(path, owner):
                 self.attributes[path] = Found(path, owner, self.budget, entry, SELF)
@@ -351,6 +356,7 @@ class AttributeSurvey(Walker):
         )
 
     def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
+        """Return the items of a container to fingerprint, and fewer of them if the first one holds a tensor."""
         first = next(digests.leaves(items_of(container, 1)[0][1]), None) if container else None
         return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first) else budget)
 
@@ -363,6 +369,7 @@ class AttributeSurvey(Walker):
         if isinstance(value, nn.Module):
             return self.fingerprint(self._source.tensors_of(value))
         identity = super().of_object(value, budget, nesting)
+        # `paths` has the objects that the walk has entered, whose attributes get fingerprints of their own.
         if id(value) in self.paths or is_generator(value) or not nesting:
             return identity
 

@@ -45,6 +45,7 @@ class Clocks:
         """By path, a reading and how far it lay ahead when it was first seen."""
         age_s = _process_age_s()
         self._earliest = {name: read() - age_s * _PER_SECOND[name] for name, read in _CLOCKS.items()}
+        """What each clock read when this process began. A smaller number cannot be one of its readings."""
 
     def clock_of(self, value: Any, owner: type, attribute: str) -> str | None:
         """Return the clock that this process has read to get `value`, if any."""
@@ -61,6 +62,7 @@ class Clocks:
             if value < earliest:
                 continue
             now = _CLOCKS[name]()
+            # A Unix time within this process's life, with a fraction, cannot be a count. The code need not agree.
             is_unmistakable = name == "time" and value <= now and value != int(value)
             fits = value <= now + _FURTHEST_DEADLINE_S * _PER_SECOND[name]
             if is_unmistakable or (fits and self._may_read(name, owner, attribute)):
@@ -72,16 +74,20 @@ class Clocks:
         return is_path and not _TEMPORARY.isdisjoint(self._calls_behind(owner, attribute))
 
     def lead_s(self, path: str, clock: str, value: Any) -> float:
-        """Return the length of a deadline. It is 0 for a start time, which a resume sets to its own start."""
+        """Return how far ahead a reading lay when it was first seen. A resume sets it as far ahead again.
+
+        That is about 600 for `time.time() + 600`, and 0 for a start time.
+        """
         if path not in self._leads or self._leads[path][0] != value:
             self._leads[path] = value, max(0.0, offset_s(clock, value))
         return self._leads[path][1]
 
     def _may_read(self, clock: str, owner: type, attribute: str) -> bool:
+        """Whether the code of the class `owner` suggests that the attribute holds a reading of `clock`."""
         calls = self._calls_behind(owner, attribute)
         if clock.startswith("time"):
             return any(map(_CLOCK_WORD.search, (attribute, *calls)))
-        # Any number may look like a reading of the others.
+        # A monotonic clock starts at boot, so almost any number fits it. Only a call of such a clock is evidence.
         return any(map(_MONOTONIC_CALL.fullmatch, calls))
 
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:

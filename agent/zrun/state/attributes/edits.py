@@ -56,8 +56,8 @@ def is_complete(described: dict[str, Any]) -> bool:
 class Merge:
     """Fits one saved value to the edited script. `overridden` then describes the edits that have no effect.
 
-    The entries of a state_dict() are `exported`: they are restored even if the training has never changed them, as the
-    framework would do.
+    `exported` says that the value is the result of a state_dict(). Its entries are then restored even if training has
+    never changed them, as the framework would do.
     """
 
     def __init__(self, *, exported: bool) -> None:
@@ -71,7 +71,7 @@ class Merge:
             CheckpointError: If the value has another form now, which the edited code relies on.
 
         """
-        if old == new or is_clock(saved):
+        if old == new or is_clock(saved):  # a clock's reading differs in every process, without any edit
             return saved
 
         kinds = {old["kind"], new["kind"]}
@@ -91,9 +91,12 @@ class Merge:
             return saved
 
         merged = copy(entries)
-        for key, now in new["entries"].items():
+        # Merge the keys that all three versions have, take those that the edit has added, and drop those it removed.
+        for key, new_outline in new["entries"].items():
             if key in old["entries"] and key in entries:
-                merged[key] = self.merged(f"{path}[{key}]", entries[key], old["entries"][key], now, live.get(key))
+                merged[key] = self.merged(
+                    f"{path}[{key}]", entries[key], old["entries"][key], new_outline, live.get(key)
+                )
             elif key not in old["entries"] and key not in entries and key in live:
                 merged[key] = live[key]
         if not self._exported:

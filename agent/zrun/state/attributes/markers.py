@@ -37,6 +37,7 @@ _CHANGES_STATE: Final = re.compile(
     r"\w*[^_]_|train|eval|to|step|zero_grad|backward|add_param_group|load_state_dict|(un)?freeze\w*|reset\w*"
     r"|update\w*|append|extend|add|clear|pop|remove|discard|manual_seed|all_reduce|broadcast|init\w*weights"
 )
+"""Calls that change what zrun saves. The first alternative matches torch's in-place methods, such as `copy_`."""
 _LEAVES_NO_TRACE: Final = re.compile(
     r"print|_?log\w*|debug|info|warn\w*|error|rank_zero\w*|add_(scalar|text|image|histogram|figure|graph)s?|write\w*"
     r"|flush|close|_?save\w*|dump|touch|mkdir|makedirs|sleep|kill|raise_signal|barrier|wait\w*|synchronize|collect"
@@ -101,14 +102,14 @@ class DoneMarkers:
         tests: list[ast.AST] = []
         is_unconditional = False
         for method in methods:
-            for test, work, direct in _guards(method.tree, attribute):
+            for test, work, always_sets_marker in _guards(method.tree, attribute):
                 tests.append(test)
-                is_unconditional |= direct and not isinstance(test, ast.BoolOp)
+                is_unconditional |= always_sets_marker and not isinstance(test, ast.BoolOp)
                 self._follow(work, method, owner, effects, skipped=attribute)
 
         reads = sum(_count_reads(method.tree, attribute) for method in methods)
-        only_guards = reads == sum(_count_reads(test, attribute) for test in tests)
-        if effects.on_process and only_guards and not (effects.on_state or effects.unknown):
+        is_read_only_by_tests = reads == sum(_count_reads(test, attribute) for test in tests)
+        if effects.on_process and is_read_only_by_tests and not (effects.on_state or effects.unknown):
             return Verdict.PROCESS
         # Work that also depends on the step or on a loss would not be done again by the framework's resume either.
         is_unsure = effects.on_process or (effects.unknown and is_unconditional)
@@ -144,14 +145,15 @@ class DoneMarkers:
         names = chain_of(target) or [""]
         is_global = _is_global(names[0], method)
         if isinstance(target, ast.Name) and not is_global:
-            return
+            return  # a local variable
         if names[0] == "self" and len(names) == 2:
-            # One that is not saved, such as a reference to the model, is missing unless the set-up has made it.
+            # An unsaved attribute, such as a reference to the model, is lost unless the new set-up has made it too.
             is_saved = self._is_saved(owner, names[1])
             effects.on_state |= is_saved
             effects.on_process |= not is_saved and attributes_of(owner).get(names[1]) is None
         elif is_global:
             is_known = len(names) > 1 and self._is_tracked(method.function.__globals__.get(names[0]))
+            # Replacing `forward` patches code, which no checkpoint holds, even if the object itself is saved.
             effects.on_state |= is_known and names[-1] != "forward"
             effects.on_process |= not is_known or names[-1] == "forward"
         elif isinstance(value, ast.Lambda) or names[-1] == "forward" or any(map(_DATA.fullmatch, names[:-1])):
@@ -160,6 +162,7 @@ class DoneMarkers:
             effects.on_state = True
 
     def _add_call(self, names: list[str], method: Method, owner: Any, effects: _Effects) -> None:
+        """Add the effects of a call. A function of the script is followed, and any other is judged by its name."""
         name = names[-1]
         if _LEAVES_NO_TRACE.fullmatch(name):
             return
@@ -239,7 +242,7 @@ def _guards(tree: ast.AST, attribute: str) -> Iterator[tuple[ast.AST, list[Any],
 
 
 def _tests_marker(test: ast.AST, attribute: str) -> bool:
-    """Whether `test` reads the attribute as a marker. One that is compared by size, such as the best loss, is none."""
+    """Whether `test` reads the attribute as a marker. An attribute in a test like `loss < self.best` is no marker."""
     for node in ast.walk(test):
         is_ordering = isinstance(node, ast.Compare) and any(isinstance(operator, _ORDERINGS) for operator in node.ops)
         if is_ordering and _count_reads(node, attribute):
@@ -261,7 +264,7 @@ def _count_reads(tree: ast.AST, attribute: str) -> int:
 
 
 def _sets(node: ast.AST, attribute: str) -> bool:
-    """Whether the statement sets the marker. Counting is not that."""
+    """Whether the statement assigns the marker, or adds to it as a set. `self.count += 1` does not qualify."""
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         return chain_of(node.value.func) == ["self", attribute, "add"]
     return not isinstance(node, ast.AugAssign) and any(is_own(target, attribute) for target in targets_of(node))

@@ -27,7 +27,7 @@ class Method:
 
 
 class MethodSource:
-    """Parses each function once, when it is first needed. One without source is passed over."""
+    """Parses each function once, when it is first needed. Functions whose source is unavailable are skipped."""
 
     def __init__(self) -> None:
         self._parsed: dict[FunctionType, Method | None] = {}
@@ -52,7 +52,8 @@ class MethodSource:
     def parse(self, member: Any) -> Method | None:
         """Return the function behind a method, property or decorator, with its tree."""
         functions = list(functions_of(member))
-        # A decorator's wrapper has only borrowed the method's name. An override under `wraps` was defined with it.
+        # Prefer the outermost function that was defined under the method's name. A decorator's wrapper only copies
+        # `__name__`, and its code keeps a name such as "wrapper".
         named = (function for function in functions if function.__code__.co_name == function.__name__)
         return self._parse(next(named, functions[-1])) if functions else None
 
@@ -69,7 +70,10 @@ class MethodSource:
 
 
 def chain_of(node: ast.AST) -> list[str]:
-    """Return the names in an expression such as `self.meters[key].update`. It is empty for any other expression."""
+    """Return the names in an expression: `self.meters[key].update` gives ["self", "meters", "update"].
+
+    An attribute of something unnamed, as in `f().x`, gives ["", "x"]. Any other expression gives [].
+    """
     if isinstance(node, ast.Name):
         return [node.id]
     if isinstance(node, ast.Attribute):
@@ -100,7 +104,7 @@ def targets_of(node: ast.AST) -> list[ast.AST]:
 def inputs_of(tree: ast.AST, expression: ast.AST) -> Iterator[ast.AST]:
     """Yield the nodes of an expression, and of those from which the function `tree` computes its variables.
 
-    A difference is yielded, but not entered.
+    A subtraction is yielded without its operands: `time.time() - start` is a duration, and no reading of a clock.
     """
     nodes = [expression]
     variables: set[str] = set()

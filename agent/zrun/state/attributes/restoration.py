@@ -45,7 +45,7 @@ from zrun.watch.objects.digests import SCALARS, is_dense
 from zrun.watch.rank.context import current_rank
 
 TOO_LONG: Final = f"has more than {MAX_VALUES} values or {MAX_TENSORS} tensors"
-"""Stored as the end of a reason."""
+"""The end of the "omitted" reason of a value that is too large. Checkpoints store it, so the wording must stay."""
 HINT: Final = (
     "Create objects before the first step, and keep their state in numbers, strings, tensors and containers of these. "
     "If it does not carry over between steps, exempt it with --set checkpoint.transient=NAME."
@@ -87,14 +87,18 @@ class Restoration:
         self._verdicts: dict[str, Verdict] = {}
         self._by_class: dict[tuple[type, str], Verdict] = {}
         self._overridden: dict[str, list[str]] = {}
+        """By path, descriptions of the script's edits that the saved value has overridden."""
         self._replaced: set[str] = set()
         """The script's attributes whose value the restore has changed, if the script was edited."""
         self._examined: set[str] = set()
+        """The paths that `_may_undo_edit` has seen. Their live value may since have come from the restore."""
         self._owners: dict[str, Any] = {}
         self._unpacker = Unpacker(finder, {}, lambda *_: None)
+        """Turns saved values into live ones. This one is a placeholder, which each `apply` replaces."""
 
     def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
         """Restore what can be, and return those paths. `set_up` has what this process has created or changed."""
+        # The objects that this restore has built are listed attribute by attribute, as they were saved.
         survey = self._finder.find(lambda path, _: path in self.built)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
         self._unpacker = Unpacker(self._finder, self._owners, self._fill)
@@ -103,23 +107,23 @@ class Restoration:
         self._follow_aliases(survey.aliases)
 
         # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
-        missing = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
+        missing_by_owner = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
         started_over: set[str] = set()
         for path in sorted(self._records, key=self._restore_order):
-            name = _split(path)[0]
+            owner_path = _split(path)[0]
             record = self._records[path]
             if path in self.restored or self._is_left(path):
                 continue
-            if name in missing and _is_plain(record):
-                started_over.add(missing[name])
-                self.left[path] = f"it starts over, because {missing[name]} does"
+            if owner_path in missing_by_owner and _is_plain(record):
+                started_over.add(missing_by_owner[owner_path])
+                self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
                 continue
             try:
                 self._restore(path, final=final)
             except Exception as error:  # also from a load_state_dict() of the script
                 self.problems[path] = message_of(error) or type(error).__name__
                 if _has_objects(record.get("tensors")):
-                    missing.setdefault(name, path)
+                    missing_by_owner.setdefault(owner_path, path)
 
         for path in started_over:
             reason = self.problems.get(path, "it cannot be saved")
@@ -203,12 +207,12 @@ class Restoration:
 
     def _is_left(self, path: str) -> bool:
         """Decide whether the attribute keeps the value that the script gives it, and note why."""
-        name, key = _split(path)
-        owner = self._owners.get(name)
+        owner_path, key = _split(path)
+        owner = self._owners.get(owner_path)
         record = self._records[path]
         if self._finder.is_exempt(path, owner):
             self.left[path] = "it is exempt"
-        elif owner is None or name in self.built:
+        elif owner is None or owner_path in self.built:
             return False
         elif "omitted" in record:
             # A stock callback's own state_dict() covers what it needs, such as the scheduler of Lightning's SWA.
@@ -222,6 +226,7 @@ class Restoration:
         return True
 
     def _was_removed(self, path: str, owner: Any) -> bool:
+        """Whether the earlier set-up created this attribute, and the edited script neither has nor mentions it."""
         key = _split(path)[1]
         was_set_up = "outline" in self._records[path] and key != SELF
         is_mentioned = key in self._finder.names(owner).script or key in self._finder.names(owner).inherited
@@ -238,6 +243,7 @@ class Restoration:
             saved = record.get("tensors")
             live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
             may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
+            # Only a flag or set can be a marker. It is judged if no load hook sets it and the restore would change it.
             is_candidate = may_be_marker and key not in self._finder.loaded and not _equal(live, saved)
             self._verdicts[path] = self._judge(owner, key) if is_candidate else Verdict.STATE
         return self._verdicts[path]
@@ -255,14 +261,14 @@ class Restoration:
     # Restoring
 
     def _restore(self, path: str, *, final: bool) -> None:
-        name, key = _split(path)
+        owner_path, key = _split(path)
         record = self._records[path]
-        if record.get("omitted") or name not in self._owners:
+        if record.get("omitted") or owner_path not in self._owners:
             raise CheckpointError(record.get("omitted") or _ABSENT)
         if "omitted" in record:
-            return
+            return  # the reason is empty: a start hook makes this value
 
-        owner = self._owners[name]
+        owner = self._owners[owner_path]
         live = owner if key == SELF else attributes_of(owner).get(key, self._finder.names(owner).shared.get(key))
         if sources.was_edited() and self._may_undo_edit(path, owner, live):
             self._replaced.add(path)
@@ -283,10 +289,10 @@ class Restoration:
 
     def _may_undo_edit(self, path: str, owner: Any, live: Any) -> bool:
         """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced."""
-        name, key = _split(path)
+        owner_path, key = _split(path)
         record = self._records[path]
         names = self._finder.names(owner)
-        if not names.script or key in names.framework or name in self.built:
+        if not names.script or key in names.framework or owner_path in self.built:
             return False
         if "tensors" in record and (is_clock(record["tensors"]) or _equal(live, record["tensors"])):
             return False
@@ -321,7 +327,7 @@ class Restoration:
             tensors[name].detach().copy_(tensor)
 
     def _fitted(self, path: str, saved: Any, get_live: Callable[[], Any], *, exported: bool) -> Any:
-        """Return the saved value, adapted to an edit of the script."""
+        """Return the saved value, adapted to an edit of the script. `exported` says that it is a state_dict()."""
         old = self._records[path].get("outline")
         new = self._outlines.get(path)
         if old is None or new is None or old == new:
@@ -332,7 +338,7 @@ class Restoration:
         return fitted
 
     def _fill(self, name: str, built: Any, keys: list[str]) -> None:
-        """Give a new object all its attributes. An exempt one is None."""
+        """Restore the attributes `keys` of an object that the Unpacker has just built. Exempt ones become None."""
         if added := self._source.set_by_constructor(type(built)).difference(keys):
             try:  # an edit has given the class more attributes
                 first_values = attributes_of(type(built)())
@@ -355,8 +361,8 @@ class Restoration:
 
 def _split(path: str) -> tuple[str, str]:
     """Return the owner's path and the attribute's name."""
-    name, _, key = path.rpartition(".")
-    return name, key
+    owner_path, _, key = path.rpartition(".")
+    return owner_path, key
 
 
 def _outer_paths(path: str) -> list[str]:

@@ -30,6 +30,7 @@ class Changes:
         self._exemptions = Exemptions()
         scan = Scan(train_state)
         self.cost = scan.cost
+        """The work that the latest scan took, by which the caller decides how often to check."""
         self._initial = scan.entries
         self._structure = _structure(scan)
         self._buffers = _buffers(scan)
@@ -110,6 +111,7 @@ class Changes:
         compared = slice(None if dtypes else 1)
         paths = (before.keys() | now.keys()) - self._lazy
         changed = {path for path in paths if (before.get(path) or ())[compared] != (now.get(path) or ())[compared]}
+        # A buffer counts only if it was removed, because a restore can add and resize buffers.
         return sorted(changed | (self._buffers - _buffers(scan)))
 
 

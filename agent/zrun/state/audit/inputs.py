@@ -23,6 +23,7 @@ It is the same in every step, unlike the ids that torch assigns, so that compile
 """
 _LEAVES: Final = 16
 _listeners: list[Callable[[Any], None]] = []
+"""Holds the one listener while this step's forward pass is awaited, and is empty otherwise."""
 
 
 def _hook(module: nn.Module, args: Any, kwargs: Any = None) -> None:
@@ -44,6 +45,7 @@ def _called_eagerly(models: list[nn.Module]) -> list[nn.Module]:
     Once torch.compile is in use, only its own wrappers qualify: a hook in compiled code costs a recompilation.
     """
     dynamo = sys.modules.get("torch._dynamo.eval_frame")
+    # Dynamo caches a backend once something is compiled. A version without this cache counts as having compiled.
     if dynamo is None or not any(getattr(dynamo, "cached_backends", {0: True}).values()):
         return models
     inner = [model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model for model in models]
@@ -59,7 +61,7 @@ class Inputs:
     def __init__(
         self, models: Iterable[nn.Module], record: Callable[[int, int | torch.Tensor], None], guard: Guard
     ) -> None:
-        models = models if acquire("input-audit") else ()
+        models = models if acquire("input-audit") else ()  # nothing is sampled if this hook is not available
         self._models = [model for model in models if not isinstance(model, torch.jit.ScriptModule)]
         self._record = record
         self._listener = guard.wrap(self._observe)
@@ -74,7 +76,8 @@ class Inputs:
             vars(model)["_forward_pre_hooks"][_HOOK_ID] = _hook
 
     def step_done(self) -> None:
-        if _listeners:  # the script does not call the model itself: the hook would only linger
+        # The hook has not fired in a whole step, so the script does not call the model itself. Give up sampling.
+        if _listeners:
             self.detach()
             self._models = []
 
@@ -94,6 +97,7 @@ class Inputs:
         if largest.is_cpu:
             self._record(self._step, sampled_digest(largest))
         elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", lambda: False)():
+            # No CUDA graph is being captured, which would record these operations too.
             sample = sample_of(largest).reshape(-1)
-            sizes = sample.abs() if sample.is_complex() else sample.float().abs()
-            self._record(self._step, sizes.cumsum(0).sum())  # it depends on the order
+            magnitudes = sample.abs() if sample.is_complex() else sample.float().abs()
+            self._record(self._step, magnitudes.cumsum(0).sum())  # unlike a plain sum, this notices a changed order

@@ -38,7 +38,9 @@ _LOAD_HOOKS: Final = tuple(
     f"{prefix}_load_state_dict_{when}_hooks" for prefix in ("", "_optimizer") for when in ("pre", "post")
 )
 _TENSOR_COST: Final = 8
+"""What a tensor or a module adds to a scan's `cost`, by which the audit decides how often to scan."""
 _identities: Final = WeakIdKeyDictionary()
+"""A unique token for each live tensor. Unlike an id, a token is never reused for a later tensor."""
 
 
 class Heritage(NamedTuple):
@@ -48,10 +50,12 @@ class Heritage(NamedTuple):
     data: bool = False
     """Whether the object is a part of the loader. Its random generators are then seeded, and need no saving."""
     saved_as: str | None = None
-    """Restored if the saved state of `component` has a key of this name."""
+    """Set inside an object that loads by reflection. The value counts as restored if the saved state has this key."""
 
 
 class Entry(NamedTuple):
+    """What a scan knows of one attribute. `owner` is the class of the object that has it."""
+
     fingerprint: Any
     """None for a value that is absent, derived, saved elsewhere or opaque."""
     scope: Heritage
@@ -85,9 +89,9 @@ class Scan(Walker):
         super().__init__()
         self.entries: dict[str, Entry] = {}
         components = train_state.models | train_state.stateful
-        known = train_state.indexes() if captured else {}
+        captured_indexes = train_state.indexes() if captured else {}
         self.models = {
-            name: known.get(name) or index_module(owner)
+            name: captured_indexes.get(name) or index_module(owner)
             for name, owner in components.items()
             if isinstance(owner, nn.Module)
         }
@@ -95,10 +99,11 @@ class Scan(Walker):
         others = self._optimizers | {
             component: owner for component, owner in train_state.stateful.items() if component not in self.models
         }
-        data = train_state.loader.components() if train_state.loader is not None else {}
-        self._sampler = data.get("sampler")
+        loader_parts = train_state.loader.components() if train_state.loader is not None else {}
+        self._sampler = loader_parts.get("sampler")
 
         modules = [module for model in self.models.values() for module in (model.modules | model.wrappers).values()]
+        # A torch.Generator that is passed to Session is wrapped in an object that holds it as `generator`.
         generators = [getattr(owner, "generator", None) for owner in others.values()]
         self._saved = set(map(id, [*modules, *others.values(), *generators]))
 
@@ -108,9 +113,9 @@ class Scan(Walker):
         for component, model in self.models.items():
             self._add_model(component, model)
         for component, owner in others.items():
-            scope = Heritage(component, data=any(owner is source for source in data.values()))
+            scope = Heritage(component, data=any(owner is source for source in loader_parts.values()))
             self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
-        for name, owner in data.items():
+        for name, owner in loader_parts.items():
             if id(owner) not in self._saved:
                 restored = _restored(owner) if name == "sampler" else frozenset()
                 self._roots[name] = _Root(owner, Heritage(name, data=True), restored)
@@ -132,6 +137,7 @@ class Scan(Walker):
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
                 continue
+            # A parent's load method may also restore the attributes of its submodules.
             restored[name] = restored.get(name.rpartition(".")[0], frozenset()) | _restored(module)
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
@@ -148,6 +154,7 @@ class Scan(Walker):
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
                 self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
         for name, tensor in (model.parameters | model.buffers).items():
+            # A tensor subclass is saved as its inner tensors. Its metadata is not saved, so a change must be noticed.
             if is_wrapper(tensor):
                 metadata = self.fingerprint(tensor.__tensor_flatten__()[1])
                 self.entries[f"{label_of(component)}.{name}.metadata"] = Entry(
@@ -185,6 +192,7 @@ class Scan(Walker):
         attributes = _attributes(owner, data=node.context.data)
         names = sorted(attributes.keys() - self._restored_by(node))
         is_sampler = node.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
+        # zrun itself saves the plain attributes of a sampler that has no state_dict().
         if is_sampler and not has_state_dict(owner):
             names = [name for name in names if not is_plain_data(attributes[name])]
 
@@ -201,7 +209,7 @@ class Scan(Walker):
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         if _is_transparent(value) and not isinstance(value, partial):
-            return type(value)
+            return type(value)  # its attributes get entries of their own
         is_unsaved_generator = is_generator(value) and not self._scope.data and id(value) not in self._saved
         if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
             return super().of_object(value, budget, nesting)
@@ -212,7 +220,7 @@ class Scan(Walker):
         if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
             return None  # a view of a gathered parameter that has been freed
         if tensor.grad_fn is not None or (not self._scope.data and _storage(tensor) in self._saved_storages):
-            return None
+            return None  # computed anew by each step, or a view of a tensor that is saved
         if is_dense(tensor) and tensor.is_cpu:
             # A sample misses a sparse update of a large tensor; the version counter sees it.
             return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > self.budget else 0

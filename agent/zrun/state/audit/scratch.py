@@ -56,6 +56,7 @@ def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
         for name, member in vars(base).items():
             codes = [code for code in code_of(member) if name != "__init__"]
             if codes and base in usage_of(kind).user_classes:
+                # `codes` also has the functions nested in the method, which its source includes already.
                 outermost = [code for code in codes if code.co_name == codes[0].co_name]
                 methods.setdefault(name, []).extend(
                     ast.parse(textwrap.dedent(inspect.getsource(code))).body[0] for code in outermost
@@ -90,13 +91,18 @@ class _AttributeFlow:
         self._attribute = attribute
         self._methods = methods
         self._running: list[ast.AST] = []
+        """The call stack of the methods being followed, which stops a recursion."""
         self._aliases: dict[str, str] = {}
+        """The current method's locals that stand for the attribute, as after `noise = self.noise`."""
         self._returns: list[Fresh] = []
+        """What was overwritten at each `return` of the current method."""
         self._results: dict[tuple[ast.AST, Fresh], Fresh] = {}
         self.fresh_reads = self.stale_reads = 0
         self.in_place = False
+        """Whether some write goes into the existing value, as `copy_`, `out=` and `[:] =` do."""
 
     def method(self, method: ast.AST, fresh: Fresh) -> Fresh:
+        """Follow one method, and return what is overwritten at all its exits."""
         if method in self._running:
             return fresh
         if (method, fresh) not in self._results:
@@ -133,10 +139,11 @@ class _AttributeFlow:
             self.fresh_reads += covered
             self.stale_reads += not covered
         elif isinstance(node, ast.Attribute) and node.attr in _METADATA and self._place(node.value):
-            pass
+            pass  # `self.noise.shape` does not read the content
         elif self._attribute in (getattr(node, "attr", None), getattr(node, "value", None)):
-            self.stale_reads += 1  # of another instance, or by name
+            self.stale_reads += 1  # `other.noise`, or the string in getattr(self, "noise")
         elif isinstance(node, ast.Compare) and ast.unparse(node).endswith((" is None", " is not None")):
+            # `self.noise is None` does not read the content either.
             fresh = fresh if self._place(node.left) else self._each(ast.iter_child_nodes(node), fresh)
         else:
             fresh = self._compound(node, fresh)

@@ -57,7 +57,7 @@ _RISKS: Final = {
     "loss": (Risk.LOSS_DIFFERS, "the reported loss"),
     "rates": (Risk.LEARNING_RATE_DIFFERS, "the learning rate"),
 }
-"""By the name of a step's value."""
+"""For each value that is recorded in a step: the risk if a repeated step has another, and the words for the value."""
 
 
 class _SessionSteps(RepeatedSteps):
@@ -102,22 +102,25 @@ class Audit:
 
         self._steps_since_scan = 0
         self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
+        """The latest steps that were chosen for measuring."""
         self._measured_at = 0.0
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
+        # A wrapped call returns None if it fails, so either of these checks may be missing.
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
 
         self._recorder = StepRecorder(context, StorageThread())
         self._recorder.listener = self._compare
-        earlier = self._repeat_guard.wrap(self._recorder.read)(context.attempt - 1, step) or {}
+        earlier_records = self._repeat_guard.wrap(self._recorder.read)(context.attempt - 1, step) or {}
         # After a change of the global batch, the steps cannot be compared.
         if verifier_of(context).has_other_steps:
-            earlier = {}
-        for record in earlier.values():
-            if record.step > step + 1:  # by then, rounding may have decided an overflow
+            earlier_records = {}
+        for record in earlier_records.values():
+            # Compare the loss scaler in the first step only. Later, mere rounding may have caused an overflow.
+            if record.step > step + 1:
                 record.parts.pop(Part.SCALER, None)
 
-        self._repeats = _SessionSteps(context, step, earlier)
+        self._repeats = _SessionSteps(context, step, earlier_records)
         loss_tolerance = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
         self._repeats.tolerances = {
             Part.SAMPLES: HOST_TOLERANCE,
@@ -129,6 +132,7 @@ class Audit:
 
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record_input, self._repeat_guard)
+        # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
         dataset = getattr(train_state.loader, "dataset", None)
         is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
@@ -166,7 +170,7 @@ class Audit:
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Run the checks that are due. Call it before the step is saved."""
-        done = step - self._resumed_step
+        steps_done = step - self._resumed_step
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
                 self._inputs.step_done()
@@ -183,7 +187,7 @@ class Audit:
                 self._risks += self._unregistered.check()
 
         self._steps_since_scan += 1
-        if done in _TRIAL_CAPTURES:
+        if steps_done in _TRIAL_CAPTURES:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
                 self._trial_capture(run_state)
         if self._changes is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._changes.cost:
@@ -191,7 +195,7 @@ class Audit:
 
         self._report()
         # After 1, 2, 4, 8... steps, and at a fixed interval.
-        if done.bit_count() == 1 or done % _COMPARE_RANKS_EVERY == 0:
+        if steps_done.bit_count() == 1 or steps_done % _COMPARE_RANKS_EVERY == 0:
             self._compare_ranks()
 
     def close(self, *, failed: bool) -> None:
@@ -226,7 +230,7 @@ class Audit:
             self._risks += self._changes.check(values)
 
     def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
-        """Do what a save does, short of copying."""
+        """Do what a save does, short of copying. The results are dropped, because only the errors matter."""
         try:
             for shard in self._train_state.flatten()[0]:
                 dtype_name(dense(shard.local).dtype, shard.name)
@@ -244,7 +248,7 @@ class Audit:
         ):
             return
 
-        self._consensus = None
+        self._consensus = None  # ends the comparisons, on all ranks alike
         source = type(loader.dataset if loader.sampler is None else loader.sampler).__name__
         message = (
             f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"

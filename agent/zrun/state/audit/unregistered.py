@@ -19,7 +19,11 @@ from zrun.watch.guard import Guard
 
 
 class Unregistered:
-    """Observes every optimizer and scheduler of the process until `close`."""
+    """Observes every optimizer and scheduler of the process until `close`.
+
+    Hooks note each object whose step() runs, and `check` judges those objects. `guard` keeps a failure of the hooks
+    from reaching the script.
+    """
 
     def __init__(self, train_state: TrainState, guard: Guard) -> None:
         self._train_state = train_state
@@ -30,17 +34,18 @@ class Unregistered:
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The unsaved objects that have run in one step only. A second step gets them reported."""
         observe = guard.wrap(self._observe)
-        optimizers = acquire("optimizer-audit")
-        schedulers = acquire("scheduler-audit")
-        self._patches = (optimizers, schedulers)
+        # `acquire` returns None if the hook is not available.
+        optimizer_patches = acquire("optimizer-audit")
+        scheduler_patches = acquire("scheduler-audit")
+        self._patches = (optimizer_patches, scheduler_patches)
 
-        if optimizers is not None:
-            optimizers.on_step(AFTER_STEP, observe)
-        if schedulers is not None:
+        if optimizer_patches is not None:
+            optimizer_patches.on_step(AFTER_STEP, observe)
+        if scheduler_patches is not None:
             around = functools.partial(_scheduler_step, observe)
             for kind in _subclasses(LRScheduler):
                 if "step" in vars(kind):
-                    schedulers.around("LRScheduler.step", around, on=kind)
+                    scheduler_patches.around("LRScheduler.step", around, on=kind)
 
     def close(self) -> None:
         for patches in filter(None, self._patches):
@@ -53,7 +58,7 @@ class Unregistered:
     def check(self) -> list[FoundRisk]:
         """Return a risk for each unsaved optimizer or scheduler that has stepped. Call it at the end of a step.
 
-        One that is used within a single step on other parameters, as for a linear probe, is harmless.
+        An optimizer that runs in only one step, on parameters outside the models, is harmless. A linear probe is one.
         """
         stepped = self._stepped
         self._stepped = {}
@@ -74,7 +79,7 @@ class Unregistered:
         return risks
 
     def _saved(self) -> set[int]:
-        """The ids of the given objects, and of those that their load methods restore in turn."""
+        """Return the ids of the objects passed to Session, and of the members that their load methods restore."""
         train_state = self._train_state
         modules = [module for model in train_state.models.values() for module in model.modules()]
         owners = [*with_nested(train_state.optimizers).values(), *train_state.stateful.values(), *modules]
@@ -83,6 +88,7 @@ class Unregistered:
             attributes = getattr(owner, "__dict__", {})
             for name in attributes.keys() & usage_of(type(owner)).restored:
                 for member in _members(attributes[name]):
+                    # A scheduler's load method may mention its optimizer, but does not restore that optimizer's state.
                     scheduled = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)
                     if hasattr(type(member), "state_dict") and not scheduled and id(member) not in saved:
                         saved.add(id(member))

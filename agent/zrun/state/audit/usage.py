@@ -14,11 +14,13 @@ from typing import Any, Final
 from zrun.watch.process.own_modules import is_user_module
 
 REFLECTION: Final = frozenset({"__dict__", "vars", "setattr", "getattr"})
-"""A loader that uses one of these names may restore attributes that it does not mention."""
+"""A load method that uses one of these names may restore attributes that it does not mention."""
 _LOADERS: Final = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
 _READERS: Final = ("__getitem__", "__getitems__", "__len__", "__call__", "read")
 _WRAPPER_MODULES: Final = ("builtins", "functools", "torch.nn.modules.module")
+"""The modules that define what may wrap a function: properties, bound methods, partials and torch's hook wrapper."""
 _BASE_MODULES: Final = ("builtins", "torch.nn.", "torch.optim.optimizer", "torch.distributed.fsdp")
+"""Base classes from these modules are not searched for methods."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,7 @@ class Usage:
             for instruction in _instructions(code)
             if instruction.opname in {"LOAD_ATTR", "LOAD_METHOD"}
         }
+        # A string constant counts as a read too, as in getattr(self, "name").
         read |= {constant for block in code for constant in block.co_consts if isinstance(constant, str)}
         return frozenset(_assigned(self._reachable(["forward"]), counters=False) - read)
 

@@ -42,8 +42,9 @@ class Accumulation:
             self._stepped = True
             self._ran.add(id(optimizer))
             if carried := self._carried.pop(id(optimizer), None):
-                name, parameter, gradient = carried
-                if parameter.grad is not None and parameter.grad is gradient():
+                name, parameter, gradient_ref = carried
+                # The same tensor means that zero_grad() has not dropped the gradient since that step.
+                if parameter.grad is not None and parameter.grad is gradient_ref():
                     self.unprotected.add(name)
 
         self._patches = acquire("accumulation") if train_state.optimizers else None
@@ -70,6 +71,7 @@ class Accumulation:
             self._track_idle_optimizers()
         self._ran.clear()
 
+        # An engine such as DeepSpeed knows itself whether it is between two updates.
         if self._train_state.engine_accumulating():
             return True
         if stepped or not self._train_state.optimizers:
@@ -77,8 +79,8 @@ class Accumulation:
             return False
 
         trained = [parameter for group in self._train_state.param_groups() for parameter in group["params"]]
-        previous, self._versions = self._versions, [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
-        if previous and previous != self._versions:
+        previous_versions, self._versions = self._versions, [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
+        if previous_versions and previous_versions != self._versions:
             return False  # updated by an optimizer that is not torch's
         return any(parameter.grad is not None for parameter in trained) or any(
             _has_unreduced_gradients(module)

@@ -28,7 +28,8 @@ def compare_parts(
 ) -> list[Comparison]:
     """Return, for each of this rank's parts, who holds equal shards and who writes them. Collective.
 
-    The shards' tags say how they are replicated. `most_writers` and `preferred` are those of `assign`.
+    The shards' tags say how they are replicated. `most_writers` limits how many ranks share the writing of equal
+    shards, and `preferred` has the ranks to choose for that if possible.
 
     Rank 0's `Judge` leads three rounds. `parts.collect` sends to rank 0, and `parts.answer` returns its reply:
 
@@ -41,33 +42,42 @@ def compare_parts(
     """
     # Only rank 0 ever builds the judge, inside `parts.answer`.
     judge = cache(partial(Judge, *_collect(parts, shards)))
-    units = [_members(own, numbers) for own, numbers in zip(shards, parts.answer(lambda: judge().units), strict=True)]
+    # For each part, `units` has {unit: indices of its shards}, and `shared` the units that other parts hold too.
+    units = [
+        _members(part_shards, unit_numbers)
+        for part_shards, unit_numbers in zip(shards, parts.answer(lambda: judge().units), strict=True)
+    ]
     shared = parts.answer(lambda: judge().shared())
     digests = digests_of(
-        [[index for unit in asked for index in own[unit]] for own, asked in zip(units, shared, strict=True)]
+        [
+            [index for unit in asked for index in part_units[unit]]
+            for part_units, asked in zip(units, shared, strict=True)
+        ]
     )
 
     def listed(asked: Sequence[list[int]]) -> list[dict[int, list[str]]]:
         """Return, for each part, the digests of the shards in each unit that rank 0 has `asked` for."""
         return [
-            {unit: [sums[index] for index in own[unit]] for unit in sorted(chosen)}
-            for own, sums, chosen in zip(units, digests, asked, strict=True)
+            {unit: [sums[index] for index in part_units[unit]] for unit in sorted(chosen)}
+            for part_units, sums, chosen in zip(units, digests, asked, strict=True)
         ]
 
     # First one digest for each unit, and then one for each shard of the units that differ.
-    summaries = parts.collect([{unit: _summary(sums) for unit, sums in own.items()} for own in listed(shared)])
+    summaries = parts.collect([{unit: _summary(sums) for unit, sums in by_unit.items()} for by_unit in listed(shared)])
     details = parts.collect(listed(parts.answer(lambda: judge().disputed(summaries))))
     answers = parts.answer(lambda: judge().verdicts(details))
 
     comparisons = []
-    for part, own, members, answer in zip(parts.own, shards, units, answers, strict=True):
+    for part, part_shards, members, answer in zip(parts.own, shards, units, answers, strict=True):
         # A unit has either one verdict for all its shards, or one for each.
         verdicts = {
             index: unit_verdicts[number % len(unit_verdicts)]
             for unit, unit_verdicts in answer.items()
             for number, index in enumerate(members[int(unit)])
         }
-        comparisons.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers, preferred))
+        comparisons.append(
+            assign(part, part_shards, [verdicts[index] for index in range(len(part_shards))], most_writers, preferred)
+        )
     return comparisons
 
 
@@ -75,6 +85,7 @@ def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
     """A shard that is written under `name`, as the catalog lists it. None for an empty part of a tensor."""
     if 0 in shard.local and 0 not in shard.shape:
         return None
+    # A shard gets another name if it is stored separately for its rank.
     return shard._replace(tag="" if name == shard.name else PER_RANK)
 
 

@@ -62,9 +62,9 @@ def find_differences(
             name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed
         )
 
-    free_keys = {"batching", "total_steps"} if _has_scaled_total(fingerprint, manifest) else {"batching"}
+    may_differ = {"batching", "total_steps"} if _has_scaled_total(fingerprint, manifest) else {"batching"}
     differences = _compare_fingerprints(fingerprint, manifest.fingerprint)
-    return structural + [difference for difference in differences if difference.key not in free_keys]
+    return structural + [difference for difference in differences if difference.key not in may_differ]
 
 
 def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> bool:
@@ -87,6 +87,7 @@ def _saved_components(manifest: Manifest) -> set[str]:
 def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
     here = {*layout.models, *layout.stateful, *layout.optimizers}
     saved = _saved_components(manifest)
+    # In a pipeline, names end like `:stage-0-of-2`, and the checkpoint has the components of all stages.
     if stage := next((match[0] for name in here & saved if (match := _STAGE.search(name))), None):
         saved = {name for name in saved if name.endswith(stage)}  # the other stages check theirs
 
@@ -102,21 +103,22 @@ def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
 
 
 def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
-    shared = [name for name in layout.models if name in _saved_components(manifest)]
+    common_models = [name for name in layout.models if name in _saved_components(manifest)]
+    # Leave out the copies that are stored for single ranks, and the tensors of get_extra_state().
     saved = {
         name: [entry.dtype, *entry.shape]
         for name, entry in manifest.tensors.items()
-        if name.partition("/")[0] in shared and without_rank(name) == name and "._extra_state" not in name
+        if name.partition("/")[0] in common_models and without_rank(name) == name and "._extra_state" not in name
     }
-    here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in shared}
+    here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in common_models}
 
-    for component in shared:  # a tensor that training has resized or cast matches as it began or as it was saved
-        for name, began in manifest.values[component].get("began", {}).items():
+    for component in common_models:  # a tensor that training has resized or cast matches as it began or as it was saved
+        for name, initial_shape in manifest.values[component].get("began", {}).items():
             full = f"{component}/{name}"
-            if began is None and full not in here:
+            if initial_shape is None and full not in here:
                 saved.pop(full, None)
-            elif began is not None and here.get(full) != saved.get(full):
-                saved[full] = began
+            elif initial_shape is not None and here.get(full) != saved.get(full):
+                saved[full] = initial_shape
 
     missing = sorted(here.keys() - saved.keys())
     surplus = sorted(saved.keys() - here.keys() - layout.lazy)
@@ -154,6 +156,7 @@ def _shape(value: list[Any]) -> str:
 def _compare_optimizer(
     name: str, kind: str, groups: list[list[str]], manifest: Manifest, *, names_too: bool
 ) -> list[Difference]:
+    """Compare an optimizer's class and number of groups, and with `names_too` the parameters in each group."""
     saved = manifest.values.get(name)
     if saved is None:
         return []
@@ -177,6 +180,7 @@ def _compare_fingerprints(here: Mapping[str, Any], saved: Mapping[str, Any]) -> 
     for key in sorted(here.keys() & saved.keys()):
         before = saved[key]
         now = here[key]
+        # A total such as `total_steps` is compared only if both runs have one.
         if before == now or (key.startswith("total") and (before is None or now is None)):
             continue
         differences.append(Difference(key, f"{key}: saved {before!r}, now {now!r}"))

@@ -52,7 +52,7 @@ def has_custom_hooks(owner: Any) -> bool:
 
 
 def _is_standard(hook: Any) -> bool:
-    function = getattr(hook, "func", hook)
+    function = getattr(hook, "func", hook)  # unwraps a functools.partial
     return str(getattr(function, "__module__", "")).startswith(_STANDARD)
 
 
@@ -114,6 +114,7 @@ class CustomState:
             target = saved["references"].get(name, name)
             return live[target].detach() if target in live else placement.read(source, target, templates.get(name))
 
+        # `state` still has the owner's standard entries, which have been restored by name already.
         state.update(decode(saved["entries"], tensor))
         load = self._owner.load_state_dict
         load(state, **({"strict": False} if "strict" in inspect.signature(load).parameters else {}))
@@ -135,6 +136,7 @@ def by_location(tensors: Mapping[str, torch.Tensor]) -> dict[Any, str]:
 
 
 def _location(tensor: torch.Tensor) -> Any:
+    """Return a key that is equal for a tensor and its detached alias, which is what state_dict() returns."""
     local = local_of(tensor)
     if not is_dense(local):
         return id(tensor)

@@ -76,9 +76,9 @@ class _ZeroGradient(torch.autograd.Function):
         (parameter,) = ctx.saved_tensors
         if not ctx.sparse:
             return torch.zeros_like(parameter), gradient, None
-        nowhere = torch.zeros((1, 0), dtype=torch.int64, device=parameter.device)
-        nothing = parameter.new_zeros((0, *parameter.shape[1:]))
-        return torch.sparse_coo_tensor(nowhere, nothing, parameter.shape, check_invariants=False), gradient, None
+        no_indices = torch.zeros((1, 0), dtype=torch.int64, device=parameter.device)
+        no_values = parameter.new_zeros((0, *parameter.shape[1:]))
+        return torch.sparse_coo_tensor(no_indices, no_values, parameter.shape, check_invariants=False), gradient, None
 
 
 @contextlib.contextmanager
@@ -142,7 +142,7 @@ def _plan_passes(counts: Mapping[str, int], order: Sequence[str]) -> list[list[s
     For counts {a: 1, b: 2} and the order [a, b], the passes are [b] and [a, b].
     """
     most = max(counts.values(), default=0)
-    return [[name for name in order if counts[name] >= left] for left in range(most, 0, -1)]
+    return [[name for name in order if counts[name] >= passes_left] for passes_left in range(most, 0, -1)]
 
 
 def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
@@ -157,6 +157,7 @@ def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
 
 
 _early: "dict[int, BucketOrder]" = {}
+"""The recordings that `record_early` has started, by the id of their DDP."""
 
 
 def record_early(ddp: DistributedDataParallel) -> None:
@@ -202,14 +203,14 @@ class BucketOrder:
 
     def _end_backward(self) -> None:
         """Finish recording a backward pass, at the next forward pass or the end of the step."""
-        seen, self._arrivals = self._arrivals, {}
-        if not seen or self._patches is None:
+        arrivals, self._arrivals = self._arrivals, {}
+        if not arrivals or self._patches is None:
             return
         if self._counts is None:
-            self._counts = seen
+            self._counts = arrivals
             if self._ddp.static_graph:
-                return
-        self._order = list(seen)
+                return  # a static graph takes its order from the second pass
+        self._order = list(arrivals)
         self._remove_hooks()
 
     def _remove_hooks(self) -> None:
@@ -243,6 +244,7 @@ class BucketOrder:
         counts = saved["counts"] if static else dict.fromkeys(saved, 1)
         order = saved["order"] if static else saved
         params = parameters(self._ddp)
+        # A static graph may have unused parameters. Otherwise, every parameter must be in the saved order.
         if counts.keys() - params.keys() or (not static and params.keys() - counts.keys()):
             return f"the trainable parameters changed since the checkpoint: {INEXACT}"
 

@@ -25,7 +25,11 @@ _MANAGED_BY: Final = {"ds_tensor": "DeepSpeed", "_hp_mapping": "DeepSpeed", "_fs
 
 
 class EngineState:
-    """The engines inside some models. Create a new instance whenever the `models` are indexed again."""
+    """The engines inside some models. Create a new instance whenever the `models` are indexed again.
+
+    `models` maps a component's name, such as `model` or `model:actor`, to the index of its modules and tensors.
+    `adapters` is keyed by the engine's path, `<component>/<module name>`.
+    """
 
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._models = models
@@ -59,8 +63,10 @@ class EngineState:
         """Raise CheckpointError if a model or another component has state that no adapter describes."""
         candidates = list(components.items())
         for component, model in self._models.items():
-            inside = {id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()}
-            for module in (part for part in model.modules.values() if id(part) not in inside):
+            engine_module_ids = {
+                id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()
+            }
+            for module in (part for part in model.modules.values() if id(part) not in engine_module_ids):
                 parameters = list(module.parameters(recurse=False))
                 candidates += [(component, part) for part in (module, *parameters)]
                 for mark, engine in _MANAGED_BY.items():
@@ -120,9 +126,10 @@ class EngineState:
             for name, parameter in model.parameters.items()
         }
 
-        weights = {partition.tensor.untyped_storage().data_ptr() for partition in self.weights.values()} - {0}
+        # An empty storage has the address 0, which identifies nothing.
+        weight_addresses = {partition.tensor.untyped_storage().data_ptr() for partition in self.weights.values()} - {0}
         for partition in (partition for groups in self._masters.values() for group in groups for partition in group):
-            if partition.tensor.untyped_storage().data_ptr() in weights:
+            if partition.tensor.untyped_storage().data_ptr() in weight_addresses:
                 continue  # in full precision, the master weights may be the weights
             for segment in partition.segments:
                 if id(segment.parameter) not in names:

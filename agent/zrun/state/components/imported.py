@@ -85,32 +85,37 @@ class _Matcher:
         """Rename a model's saved tensors and extra state, and have the tensors read in the script's dtypes."""
         prefix = f"{component}/"
         # Every key that the model's state_dict() may have, with the one name under which zrun stores that tensor.
-        known = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
-        known |= {alias: prefix + first for alias, first in model.aliases.items()}
-        known |= {alias: known[first] for alias, first in expand_shared(known, shared_modules(model)).items()}
+        stored_names = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
+        stored_names |= {alias: prefix + first for alias, first in model.aliases.items()}
+        stored_names |= {
+            alias: stored_names[first] for alias, first in expand_shared(stored_names, shared_modules(model)).items()
+        }
 
         names = [name for name in self.tensors if name.startswith(prefix) and "._extra_state" not in name]
         saved = {name.removeprefix(prefix): self.tensors.pop(name) for name in names}
-        strip, add = _choose_prefix(saved, known, getattr(model.modules[""], "base_model_prefix", ""))
+        # The root module has the name "". Both attributes are those of a Transformers model.
+        strip, add = _choose_prefix(saved, stored_names, getattr(model.modules[""], "base_model_prefix", ""))
         obsolete = getattr(model.modules[""], "_keys_to_ignore_on_load_unexpected", None) or ()
 
         for key, entry in saved.items():
             renamed = _rename(key, strip, add)
-            if renamed not in known and (
+            if renamed not in stored_names and (
                 renamed in model.non_persistent or any(re.search(pattern, renamed) for pattern in obsolete)
             ):
                 continue
-            name = known.get(renamed, prefix + renamed)
+            name = stored_names.get(renamed, prefix + renamed)
             # The script ties two weights that differ in the source. The made-up name is reported as a mismatch.
             if _content(self.tensors.setdefault(name, entry)) != _content(entry):
                 self.tensors[f"{prefix}{renamed} (not tied)"] = entry
+            # `match_optimizer` looks these up. For `model:actor`, the optimizer may call "fc.weight" "actor.fc.weight".
             self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
 
-        for name in set(known.values()) & self.tensors.keys() & self._layout.tensors.keys():
+        for name in set(stored_names.values()) & self.tensors.keys() & self._layout.tensors.keys():
             if name in self._with_master:
                 self.tensors[f"master/{name}"] = self.tensors[name]
             self._cast(name, self._layout.tensors[name][0])
 
+        # The model's values are the results of get_extra_state(). They are renamed like the tensors.
         for name in [name for name in self.values if name.startswith(prefix)]:
             module = _rename(name.removeprefix(prefix), strip, add).removesuffix("_extra_state").rstrip(".")
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
@@ -132,8 +137,8 @@ class _Matcher:
             if all(isinstance(key, str) for key in keys):
                 present = set(keys)
                 keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
-            same = len(group["names"]) == len(names) and None not in keys
-            if same and all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True)):
+            has_all_keys = len(group["names"]) == len(names) and None not in keys
+            if has_all_keys and all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True)):
                 groups[index] = group | {"names": names}
             else:
                 kind = f"an optimizer with other parameters in group {index}"
@@ -153,6 +158,7 @@ class _Matcher:
             name = f"{component}/{parameter}/{field}"
             self.tensors[name] = entry
             state[field] = {"~tensor": name}
+            # These fields always have their parameter's shape, so the state belongs to another parameter.
             if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
                 return False
             if entry.shape == shape and field != "step":
@@ -173,6 +179,7 @@ class _Matcher:
         self.values[f"kind/{component}"] = kind
 
     def _cast(self, name: str, dtype: str) -> None:
+        """Have a floating-point tensor read as `dtype`. STORED_DTYPES tells the reader which dtype the file has."""
         entry = self.tensors[name]
         if entry.dtype != dtype and {entry.dtype, dtype} <= _FLOATS:
             self.values[STORED_DTYPES].setdefault(name, entry.dtype)
@@ -188,6 +195,7 @@ def _public_fields(state: Mapping[str, Any]) -> set[str]:
 
 
 def _same_algorithm(saved: Mapping[str, Any], here: Mapping[str, Any]) -> bool:
+    # Adam and AdamW have the same settings, and differ only in this value. Older versions of torch lack it.
     decay = {settings["decoupled_weight_decay"] for settings in (saved, here) if "decoupled_weight_decay" in settings}
     return len(decay) < 2 and not (saved.keys() ^ here.keys()) & _ALGORITHM_SETTINGS
 

@@ -56,6 +56,7 @@ class InitialLayout:
             if is_lazy(parameter)
         }
         self._cast_by_load: set[str] = set()
+        """The parameters that `adopt` has cast. A fallback to an older checkpoint must compare their initial dtype."""
 
         self._requires_grad = {
             f"{component}/{name}": parameter.requires_grad
@@ -75,22 +76,23 @@ class InitialLayout:
 
     def shapes(self) -> dict[str, list[Any]]:
         """Return the initial [dtype, *shape] of every buffer, and of the parameters that a load has cast."""
-        cast = {name: began for name, began in self._initial_parameters.items() if name in self._cast_by_load}
-        return {name: _encode_shape(name, began) for name, began in (self._began | cast).items()}
+        cast = {name: initial for name, initial in self._initial_parameters.items() if name in self._cast_by_load}
+        return {name: _encode_shape(name, initial) for name, initial in (self._began | cast).items()}
 
     def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
         """Return the checkpoint values for resized or cast buffers, and for cast parameters."""
         initial_shapes: dict[str, Any] = {}
         for name, buffer in model.buffers.items():
-            began = self._began.get(f"{component}/{name}")
-            if not (is_lazy(buffer) or is_wrapper(buffer)) and began != _shape(buffer):
-                initial_shapes[name] = _encode_shape(name, began) if began is not None else None
+            initial = self._began.get(f"{component}/{name}")
+            # A wrapper is a tensor subclass that holds other tensors, such as a quantized weight.
+            if not (is_lazy(buffer) or is_wrapper(buffer)) and initial != _shape(buffer):
+                initial_shapes[name] = _encode_shape(name, initial) if initial is not None else None
 
         for name, parameter in model.parameters.items():
-            began = self._initial_parameters.get(f"{component}/{name}")
-            was_cast = began is not None and began[0] != parameter.dtype and began[1] == parameter.shape
-            if began is not None and was_cast and model.can_cast(parameter):
-                initial_shapes[name] = _encode_shape(name, began)
+            initial = self._initial_parameters.get(f"{component}/{name}")
+            was_cast = initial is not None and initial[0] != parameter.dtype and initial[1] == parameter.shape
+            if initial is not None and was_cast and model.can_cast(parameter):
+                initial_shapes[name] = _encode_shape(name, initial)
         return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
     def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
@@ -104,11 +106,11 @@ class InitialLayout:
 
         descriptions = [f"{name} was removed" for name in self._initial_parameters if name not in now]
         for name, shape in now.items():
-            began = self._initial_parameters.get(name)
-            if began is None and name not in self._lazy:
+            initial = self._initial_parameters.get(name)
+            if initial is None and name not in self._lazy:
                 descriptions.append(f"{name} was added")
-            elif began is not None and began != shape and name not in recorded:
-                descriptions.append(f"{name} has changed from {_describe(began)} to {_describe(shape)}")
+            elif initial is not None and initial != shape and name not in recorded:
+                descriptions.append(f"{name} has changed from {_describe(initial)} to {_describe(shape)}")
         return descriptions
 
     def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
@@ -118,7 +120,7 @@ class InitialLayout:
         return {_REQUIRES_GRAD_KEY: {name: flag for name, flag in current.items() if name in self._toggled}}
 
     def load_requires_grad(self, parameters: Mapping[str, nn.Parameter], source: CheckpointReader) -> None:
-        """Restore the `requires_grad` flags. Call it last, so that DDP priming does not see the change."""
+        """Restore the `requires_grad` flags. Call it after restoring DDP's buckets, which needs the initial flags."""
         for name, flag in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
             if name in parameters:
                 parameters[name].requires_grad = flag
@@ -127,16 +129,16 @@ class InitialLayout:
     def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
         """Give the model's tensors their dtypes and shapes in a compatible checkpoint, ready for loading."""
         for name, tensor in (model.parameters | model.buffers).items():
-            if is_lazy(tensor) and source.has(full := f"{component}/{name}"):
-                tensor.materialize(source.shape(full), dtype=source.dtype(full))
+            if is_lazy(tensor) and source.has(full_name := f"{component}/{name}"):
+                tensor.materialize(source.shape(full_name), dtype=source.dtype(full_name))
 
         for name, parameter in model.parameters.items():
-            full = f"{component}/{name}"
-            if full in skip or not source.has(full) or source.dtype(full) == parameter.dtype:
+            full_name = f"{component}/{name}"
+            if full_name in skip or not source.has(full_name) or source.dtype(full_name) == parameter.dtype:
                 continue
             if model.can_cast(parameter):
-                _cast(parameter, source.dtype(full))
-                self._cast_by_load.add(full)
+                _cast(parameter, source.dtype(full_name))
+                self._cast_by_load.add(full_name)
         self._resize_buffers(component, model, source, skip)
 
     def _resize_buffers(
@@ -144,22 +146,22 @@ class InitialLayout:
     ) -> None:
         # Keep the creation order: model.buffers() must yield the same sequence on all ranks.
         for name in dict.fromkeys([*source.values[component].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
-            full = f"{component}/{name}"
+            full_name = f"{component}/{name}"
             buffer = model.buffers.get(name)
             if name in model.parameters:
                 continue
-            if full in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
+            if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
-            if not source.has(full):
-                if full not in self._began:  # left by a newer checkpoint that failed to load
+            if not source.has(full_name):
+                if full_name not in self._began:  # left by a newer checkpoint that failed to load
                     model.put(name, None)
                 continue
 
-            shape = source.shape(full)
-            dtype = source.dtype(full)
+            shape = source.shape(full_name)
+            dtype = source.dtype(full_name)
             if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
                 continue
-            device = placement.find_device(source, full)
+            device = placement.find_device(source, full_name)
             if device is None or device.type == model.device.type:
                 device = model.device
 
@@ -222,5 +224,5 @@ def _shape(buffer: torch.Tensor) -> _Shape:
     return buffer.dtype, tuple(buffer.shape)
 
 
-def _encode_shape(name: str, began: _Shape) -> list[Any]:
-    return [dtype_name(began[0], name), *began[1]]
+def _encode_shape(name: str, initial: _Shape) -> list[Any]:
+    return [dtype_name(initial[0], name), *initial[1]]

@@ -26,23 +26,25 @@ def sha(value: Any) -> str:
 def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Callable[[], Values]:
     """Send rank 0 the `values` of this rank's parts. Collective. On rank 0, call the result to merge them."""
     # Each part sends a digest of its keys, and one of its values.
-    digests = parts.collect([[sha(sorted(own))[:32], sha(own)[:32]] for own in values])
+    digests = parts.collect([[sha(sorted(part_values))[:32], sha(part_values)[:32]] for part_values in values])
     groups: dict[str, list[int]] = {}
     for part, (keys, _) in enumerate(digests if parts.consensus.rank == 0 else ()):
         groups.setdefault(keys, []).append(part)
 
     def firsts() -> list[int]:
+        """Return, for each part, the first part of its group. Only rank 0 calls this."""
         return [groups[keys][0] for keys, _ in digests]
 
+    # Each part learns whether it is the first of its group, and if so sends all its values.
     leading = parts.answer(lambda: [part == first for part, first in enumerate(firsts())])
-    bases = parts.collect([own if leads else None for own, leads in zip(values, leading, strict=True)])
+    bases = parts.collect([part_values if leads else None for part_values, leads in zip(values, leading, strict=True)])
 
     # A part that differs from its group's first gets the values of that one, and answers with the differences.
     references = parts.answer(
         lambda: [None if digests[part] == digests[first] else bases[first] for part, first in enumerate(firsts())]
     )
     changes = parts.collect(
-        [_differing(own, base) if base else {} for own, base in zip(values, references, strict=True)]
+        [_differing(part_values, base) if base else {} for part_values, base in zip(values, references, strict=True)]
     )
     return lambda: merge([(bases[group[0]], group) for group in groups.values()], strategy, changes)
 
@@ -59,29 +61,33 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
         {"a": 1, "b": 3, RANKS: {"1": {"a": 2}}, HOLDERS: {"b": [1]}}
     """
     shared: Values = {}
-    own: dict[int, Values] = {}
-    holding: dict[str, list[int]] = {}
+    exceptions_by_rank: dict[int, Values] = {}
+    groups_by_key: dict[str, list[int]] = {}
     for number, (values, ranks) in enumerate(groups):
         for key, value in values.items():
             shared.setdefault(key, value)
-            holding.setdefault(key, []).append(number)
+            groups_by_key.setdefault(key, []).append(number)
         differing = _differing(values, shared)
         for rank in ranks:
             exceptions = differing
             if changes and changes[rank]:
                 exceptions = _differing(differing | changes[rank], shared)
             if exceptions:
-                own[rank] = exceptions
+                exceptions_by_rank[rank] = exceptions
 
-    # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
+    # These strategies spread one optimizer's state over the ranks. After a change of strategy, any rank may need any
+    # of it, so no holders are recorded for the optimizer's keys.
     partitioned = ("optimizer", f"{placement.PREFIX}optimizer") if strategy in ("zero1", "fsdp1", "") else ()
+    # For each key that some groups lack, the numbers of the groups that have it. `holders` turns those into ranks.
     rare = {
-        key: tuple(held) for key, held in holding.items() if len(held) < len(groups) and not key.startswith(partitioned)
+        key: tuple(held)
+        for key, held in groups_by_key.items()
+        if len(held) < len(groups) and not key.startswith(partitioned)
     }
     holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
 
-    if own:
-        shared[RANKS] = {str(rank): own[rank] for rank in sorted(own)}
+    if exceptions_by_rank:
+        shared[RANKS] = {str(rank): exceptions_by_rank[rank] for rank in sorted(exceptions_by_rank)}
     if rare:
         shared[HOLDERS] = {key: holders[held] for key, held in rare.items()}
     return shared

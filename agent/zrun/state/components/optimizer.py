@@ -150,8 +150,8 @@ class StateAllocator:
 class OptimizerState:
     """Saves and loads one optimizer.
 
-    `parameters` has the parameters of all models by full name (`model/0.weight`). `began` has the optimizer's groups
-    before training; later changes to them, such as unfreezing, are part of the state.
+    `parameters` has the parameters of all models by full name (`model/0.weight`). `initial_groups` has the optimizer's
+    groups before training. If training changes them, as by unfreezing, their names are stored under the key "began".
     """
 
     def __init__(
@@ -179,7 +179,7 @@ class OptimizerState:
         tensors: dict[str, torch.Tensor] = {}
         settings = encode_settings(self.name, self.optimizer.param_groups, tensors)
         group_names = self.names()
-        groups = [{"settings": own, "names": names} for own, names in zip(settings, group_names, strict=True)]
+        groups = [{"settings": encoded, "names": names} for encoded, names in zip(settings, group_names, strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
         if self._inner is self.optimizer and self.began() != group_names:
             values[self.name]["began"] = self.began()
@@ -233,8 +233,9 @@ class OptimizerState:
 
     def _regroup(self, saved: Mapping[str, Any]) -> None:
         """Adopt the checkpoint's parameter groups if they evolved from this script's initial groups."""
-        same = saved.get("began") == self.began()
-        wanted = [group["names"] for group in saved["groups"]] if same else self.began()
+        began_alike = saved.get("began") == self.began()
+        # Otherwise use the initial groups, which undoes the regrouping by an earlier load that has failed.
+        wanted = [group["names"] for group in saved["groups"]] if began_alike else self.began()
         if self._inner is not self.optimizer or wanted == self.names():
             return
 
@@ -299,6 +300,7 @@ class OptimizerState:
         if source.values.get(key) is None or name in loading.skip:
             return None
         require_portable(source, key)
+        # Only old checkpoints have the `host/` value.
         allocator = StateAllocator(source, (name, parameter), group, source.values.get(f"host/{key}", ()))
         return self._read(loading, key, loading.previous.get(parameter), allocator)
 
@@ -316,7 +318,7 @@ class OptimizerState:
             if target is None or not allocator.fits(name, target) or _address(target) in loading.taken:
                 target = allocator.allocate(name)
             loading.taken.add(_address(target))
-            fill(make_shard(name, target, Replication.EQUAL))
+            fill(make_shard(name, target, Replication.EQUAL))  # only a save looks at the replication
             self.tensors[name] = target
             return target
 

@@ -82,16 +82,20 @@ class PartitionedOptimizerState(OptimizerState):
         return [sorted(group, key=order.__getitem__) for group in names]
 
     def _originals(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Return the model's parameters that are concatenated in a flat tensor. Any other tensor stands for itself."""
         partition = self._partitions.get(id(tensor))
         return [tensor] if partition is None else [segment.parameter for segment in partition.segments]
 
     def _resolve(self, names: Sequence[str]) -> list[torch.Tensor]:
-        homes = {
+        """Return the tensors that the optimizer updates for these parameters, with each flat tensor once."""
+        flat_tensor_of = {
             id(segment.parameter): partition.tensor
             for partition in self._partitions.values()
             for segment in partition.segments
         }
-        return list(dict.fromkeys(homes.get(id(parameter), parameter) for parameter in super()._resolve(names)))
+        return list(
+            dict.fromkeys(flat_tensor_of.get(id(parameter), parameter) for parameter in super()._resolve(names))
+        )
 
     def _key(self, segment: Segment) -> str:
         return f"{self.name}/{self._name(segment.parameter)}"
@@ -146,6 +150,7 @@ class PartitionedOptimizerState(OptimizerState):
         if not segments or not parameter.numel():
             return None
 
+        # The allocator chooses devices by how the parameter was saved, or its master weight if there is one.
         saved_name = self._name(segments[0].parameter)
         if source.has(f"master/{saved_name}"):
             saved_name = f"master/{saved_name}"
@@ -158,13 +163,13 @@ class PartitionedOptimizerState(OptimizerState):
         # Otherwise assemble the state from that of the parameters. The one with the most dimensions is the template.
         for segment in segments:
             require_portable(source, self._key(segment))
-        first = max(segments, key=lambda segment: len(segment.shape))
-        key = self._key(first)
+        template = max(segments, key=lambda segment: len(segment.shape))
+        key = self._key(template)
         existing: dict[str, torch.Tensor] = {}
-        encode(dict(previous or {}), key, existing)
+        encode(dict(previous or {}), key, existing)  # only to fill `existing` with the live tensors, by name
 
         stored = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
-        paths = {name: path for path, name in stored[first].items()}
+        paths = {name: path for path, name in stored[template].items()}
 
         def read(name: str) -> torch.Tensor:
             """Return the partition's counterpart of the template's tensor `name`.
@@ -173,7 +178,7 @@ class PartitionedOptimizerState(OptimizerState):
             same path, such as `exp_avg`, in each parameter's state.
             """
             target = existing.get(name)
-            if not source.shape(name) and (len(first.shape) or name.endswith(_SCALARS)):
+            if not source.shape(name) and (len(template.shape) or name.endswith(_SCALARS)):
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target
@@ -183,7 +188,7 @@ class PartitionedOptimizerState(OptimizerState):
                 if (
                     self._masters
                     and dtype.is_floating_point
-                    and not source.has(f"master/{self._name(first.parameter)}")
+                    and not source.has(f"master/{self._name(template.parameter)}")
                 ):
                     dtype = parameter.dtype  # saved without master weights, perhaps in half precision
                 device = placement.find_device(source, name, allocator.parameter)
@@ -198,7 +203,10 @@ class PartitionedOptimizerState(OptimizerState):
 
 
 def _tensor_names(encoded: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], str]:
-    """The names of the tensors in an encoded value, by their position in it."""
+    """Return the names of the tensors in an encoded value, by path.
+
+    For example, {"exp_avg": {"~tensor": name}} gives {("exp_avg", "~tensor"): name}.
+    """
     if path[-1:] == ("~tensor",):
         return {path: encoded}
 

@@ -44,6 +44,7 @@ class Replicas:
     """Keeps the result of the last full comparison, and confirms or renews it at each `compare`.
 
     Use it on the training thread. `on_divergence` is called on the lowest rank that holds diverged weights.
+    `consensus` exchanges small messages between the ranks. `writers` are the ranks preferred for writing equal shards.
     """
 
     def __init__(
@@ -54,9 +55,13 @@ class Replicas:
         self._writers = writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
+        """The last full result. By shard index, `groups` divides the holders into sets with equal content, and `equal`
+        has the set that this rank is in. Only the lowest rank that holds a shard gets its `groups`.
+        """
         self._groups: dict[str, tuple[str, list[int]]] = {}
         """For each of this rank's replica groups: a digest of its shards' keys, and their indices."""
         self._count = 0
+        """The number of calls of `compare`."""
         self._first_sums: dict[str, str] = {}
         """The checksum that each weight had when it was first found equal on all its holders."""
         self._lockstep: set[str] = set()
@@ -71,7 +76,7 @@ class Replicas:
             (shard.name, shard.local.dtype, shard.shape, shard.offsets, shard.local.shape, shard.copies)
             for shard in shards
         ]
-        sums: dict[int, str] = {}
+        sums: dict[int, str] = {}  # checksums by shard index, which both functions below add to
         self._count += 1
 
         def group_digests() -> dict[str, str] | None:
@@ -88,13 +93,14 @@ class Replicas:
             }
 
         def checksums_of(shared: list[list[int]]) -> list[dict[int, str]]:
+            """Compute the checksums that `compare_parts` asks for. Both outer lists have one item, for this rank."""
             self._raise_everywhere(_attempt(lambda: _add_checksums(sums, shards, shared[0]))[1])
             return [sums]
 
         # The quick check. If any rank sends None, or a group's digests differ, all ranks make the full comparison.
         digests, failure = _attempt(group_digests)
-        seen = self.consensus.gather_on_rank_zero(digests)
-        if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(seen)):
+        digests_of_ranks = self.consensus.gather_on_rank_zero(digests)
+        if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(digests_of_ranks)):
             described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
             self._raise_everywhere(failure or late_failure)
             (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
@@ -129,7 +135,7 @@ class Replicas:
             groups = self._comparison.groups[index]
             if shard.name not in weights or not groups:
                 continue
-            if len(groups) == 1:
+            if len(groups) == 1:  # equal on all ranks that hold it
                 if self._first_sums.setdefault(shard.name, checksum) != checksum:
                     self._lockstep.add(shard.name)
             elif shard.copies is Replication.EQUAL or shard.name in self._lockstep:
@@ -139,7 +145,7 @@ class Replicas:
 
 
 def _attempt(compute: Callable[[], Any]) -> tuple[Any, str | None]:
-    """The result or the error, which must wait until the other ranks can learn of it."""
+    """Return (result, None) or (None, error text). Raising here would leave the other ranks waiting in a collective."""
     try:
         return compute(), None
     except (CheckpointError, RuntimeError, MemoryError) as error:
@@ -168,6 +174,7 @@ def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:
     """Whether every rank sent digests, and the members of each group sent the same one."""
     seen: dict[str, str] = {}
     return all(
-        own is not None and all(seen.setdefault(group, digest) == digest for group, digest in own.items())
-        for own in digests
+        rank_digests is not None
+        and all(seen.setdefault(group, digest) == digest for group, digest in rank_digests.items())
+        for rank_digests in digests
     )

@@ -140,13 +140,13 @@ class TrainState:
         extra = _by_name("extra", dict(extras or {}))
         extra |= {name: _Generator(value) for name, value in extra.items() if isinstance(value, torch.Generator)}
         # An extra module that overrides state_dict(), such as a metric, is saved through that method.
-        modules = {
+        plain_modules = {
             name: value
             for name, value in extra.items()
             if isinstance(value, nn.Module)
             and not any(overrides_state_dict(type(module)) for module in value.modules())
         }
-        self.models: dict[str, nn.Module] = _by_name("model", model) | modules
+        self.models: dict[str, nn.Module] = _by_name("model", model) | plain_modules
         for root in self.models.values():
             check_adapters(root)
 
@@ -156,9 +156,11 @@ class TrainState:
 
         named_optimizers = _by_name("optimizer", optimizers)
         stateful = _by_name("scheduler", schedulers) | _by_name("scaler", scalers)
-        stateful |= {name: value for name, value in extra.items() if name not in modules}
+        stateful |= {name: value for name, value in extra.items() if name not in plain_modules}
+        # This adds the engines' own optimizers and schedulers to the two dicts.
         self._engines.add_components(named_optimizers, stateful)
         self._engines.check_supported(named_optimizers | stateful)
+        # An optimizer that does not look like torch's is saved through its state_dict(), as a stateful component.
         self.optimizers: dict[str, Optimizer] = {
             name: value
             for name, value in named_optimizers.items()
@@ -222,7 +224,7 @@ class TrainState:
         self._initial.rename(rename)
         for ddp in self._ddp:
             ddp.name = rename(ddp.name)
-        self._named()
+        self._named()  # renews the indexes under the new names
 
     @property
     def engines(self) -> EngineState:
@@ -299,19 +301,20 @@ class TrainState:
         synced = {f"{component}/{name}" for component, model in self._indexes.items() for name in model.synced}
 
         def copies(name: str) -> Replication:
+            """EQUAL if DDP keeps this parameter equal on all ranks, and OWN if each rank's copy may differ."""
             return Replication.EQUAL if name in synced else Replication.OWN
 
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
             if name in self.optimizers or not any(_forwards(optimizer, state.optimizer) for state in states):
-                began = self._initial_groups.setdefault(name, get_groups(optimizer))
+                initial_groups = self._initial_groups.setdefault(name, get_groups(optimizer))
                 groups = self._engines.partitions(optimizer)
                 weights = self._engines.weights
                 if groups is None:
-                    state = OptimizerState(name, optimizer, parameters, copies, began)
+                    state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
                 else:
                     state = PartitionedOptimizerState(
-                        name, optimizer, parameters, copies, began, groups=groups, weights=weights
+                        name, optimizer, parameters, copies, initial_groups, groups=groups, weights=weights
                     )
                 states.append(state)
         return states
@@ -518,8 +521,8 @@ class TrainState:
         self._deferred = []
         read = partial(placement.read, source)
         for path, adapter in self._engines.adapters.items():
-            if path.partition("/")[0] not in skip and (own := source.values.get(f"engine/{path}")) is not None:
-                self._deferred.append(partial(adapter.load_state_dict, decode(own, read)))
+            if path.partition("/")[0] not in skip and (engine_state := source.values.get(f"engine/{path}")) is not None:
+                self._deferred.append(partial(adapter.load_state_dict, decode(engine_state, read)))
         for component, model in self._all_modules().items():
             if component not in skip and f"buffers/{component}" in source.values:
                 self._read_module_state(component, model, source)
@@ -529,7 +532,10 @@ class TrainState:
 
     def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
         """Read a module's non-persistent buffers and its train or eval modes. The root module has the name ""."""
-        current = {f"buffers/{component}/{name}": home.get(own) for name, (home, own) in model.non_persistent.items()}
+        current = {
+            f"buffers/{component}/{name}": buffer_table.get(key)
+            for name, (buffer_table, key) in model.non_persistent.items()
+        }
         buffers = decode(
             source.values[f"buffers/{component}"],
             lambda name: placement.read(source, name, current.get(name), default=model.device),
@@ -584,6 +590,7 @@ def _custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
         if id(module) not in covered and (type(module) in custom_classes or has_custom_hooks(module)):
             covered.update(map(id, module.modules()))
             inside = index_module(module)
+            # An engine manages some of this module, and its hooks would gather the whole model in state_dict().
             if inside.adapters or any(id(inner) in model.replaced for inner in module.modules()):
                 states.append(OmittedState(f"{component}/{name}", module))
                 continue
@@ -609,7 +616,7 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
     """
     templates: dict[str, torch.Tensor] = {}
     with suppress(Exception):  # it may have no state before training
-        encode(stateful.state_dict(), name, templates)
+        encode(stateful.state_dict(), name, templates)  # only to fill `templates` with the live tensors, by name
 
     def read(key: str) -> torch.Tensor:
         if hasattr(type(stateful), "zrun_copies_later") and stateful.zrun_copies_later(key):
@@ -635,6 +642,7 @@ def _model_shards(component: str, model: ModuleIndex, without: Container[str] = 
     for name, tensor in (model.parameters | model.buffers).items():
         if name in without:
             continue
+        # An engine keeps such a parameter in flat tensors. Each place is a flat tensor and the parameter's range in it.
         if (places := model.segments.get(id(tensor))) is not None:
             shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue

@@ -31,11 +31,12 @@ class _GeneratorSearch(Walker):
     """The items of a list or dict are usually alike."""
 
     def generators(self, holders: Iterable[Any]) -> list[Found]:
-        """Return those that this search has not met before."""
+        """Return the generators in `holders`, except those that an earlier call has returned."""
         generators = []
+        # Each root needs a unique path. The number of values met so far tells the calls apart.
         for entry in self.walk((f"{len(self.paths)}/{index}", holder) for index, holder in enumerate(holders)):
             if is_generator(entry.value) and id(entry.value) not in self.paths:
-                self.pass_over(entry.value)
+                self.pass_over(entry.value)  # marks the generator as met
                 generators.append(entry)
         return generators
 
@@ -78,8 +79,9 @@ def _seeder(generator: Any) -> Seeder:
     if isinstance(generator, torch.Generator):
         return generator.manual_seed
     bits = getattr(generator, "bit_generator", None)
-    if bits is None:
+    if bits is None:  # NumPy's old RandomState, which takes seeds of 32 bits
         return lambda value: generator.seed(value & 0xFFFFFFFF)
+    # A NumPy Generator has no seed(), so it gets the state of a new bit generator with that seed.
     return lambda value: setattr(bits, "state", type(bits)(value).state)
 
 

@@ -48,6 +48,7 @@ class Share:
     """The factor for each micro-batch's mean loss, so that the gradient is that of the mean over the global batch."""
     samples: int
     weight: float
+    """The sum of `part_weights`."""
     skipped: list[BatchId] = field(default_factory=list)
     """The quarantined batches just before this one."""
     indices: Any = None
@@ -129,6 +130,7 @@ class Loader:
         self._user_dataset = dataset
         self._sampler = sampler
         self._epochs = epochs
+        # `_own_seed` stays as it was passed. If that is None, `attach` sets `_seed` to the job's seed.
         self._seed = self._own_seed = seed
         self._collate = options.pop("collate_fn", None) or default_collate
         self._options = options
@@ -141,6 +143,7 @@ class Loader:
         """For a stream, [global batches, samples] of each completed epoch."""
         self._quarantined: frozenset[str] = frozenset()
         self._plans: Plans | None = None
+        """During `_mapped`, the DataLoader's batch sampler. It keeps each plan until the batch has arrived."""
         self._is_iterating = False
         self._cached_index: BatchIndex | None = None
         self._sampler_state: SamplerState | None = None
@@ -189,7 +192,7 @@ class Loader:
         }
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
-        """Ignores the state of other data, which reaches this point only with --allow-changed."""
+        """Restore the result of `sampler_state`. It is ignored if the data has changed (see --allow-changed)."""
         assert self._sampler_state is not None
         if state["identity"] == self._identity():
             self._sampler_state.load_state_dict(state["sampler"])
@@ -210,6 +213,7 @@ class Loader:
         self._planned = {}
         if self._sampler is not None:
             self._sampler_state = SamplerState(self._sampler, self.dataset)
+        # Build the index now: that also creates `_drawn`, into which a restore may load.
         self._batch_index()
 
     def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
@@ -236,11 +240,11 @@ class Loader:
     @property
     def order(self) -> str:
         """A description of the sample order. Checkpoints store and compare it, so its wording must not change."""
-        how = "shuffled" if self.shuffle else "as it lies"
+        ordering = "shuffled" if self.shuffle else "as it lies"
         if self._sampler is not None:
-            how = type(self._sampler).__qualname__
-        own = f", seed {self._own_seed}" if self._own_seed is not None else ""
-        return f"{self._kind}, {how}, {'whole batches' if self.drop_last else 'short batches too'}{own}"
+            ordering = type(self._sampler).__qualname__
+        seed_suffix = f", seed {self._own_seed}" if self._own_seed is not None else ""
+        return f"{self._kind}, {ordering}, {'whole batches' if self.drop_last else 'short batches too'}{seed_suffix}"
 
     @property
     def epochs_ended(self) -> int:
@@ -254,10 +258,14 @@ class Loader:
     def fingerprint(self) -> str:
         """Identify the data by the dataset's `fingerprint()`, or else by its class and length."""
         if self._fingerprint is None:  # cached, because it may be expensive
-            own = getattr(self._user_dataset, "fingerprint", None)
-            kind = type(self._user_dataset)
+            dataset_fingerprint = getattr(self._user_dataset, "fingerprint", None)
+            dataset_class = type(self._user_dataset)
             length = "stream" if self._kind == "stream" else len(self.dataset)
-            self._fingerprint = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{length}"
+            self._fingerprint = (
+                str(dataset_fingerprint())
+                if callable(dataset_fingerprint)
+                else f"{dataset_class.__module__}.{dataset_class.__qualname__}:{length}"
+            )
         return self._fingerprint
 
     def facts(self) -> DataFacts:
@@ -302,11 +310,11 @@ class Loader:
     def cursor(self, done: int | None = None) -> DataCursor:
         """Return the position to checkpoint: after batch `done`, or by default the current one."""
         done = self._ordinal_done if done is None else done
-        following = self._current_index().span(done + 1)
+        next_span = self._current_index().span(done + 1)
         return {
             "ordinal": done,
-            "epoch": following.epoch,
-            "offset": following.start,
+            "epoch": next_span.epoch,
+            "offset": next_span.start,
             "seed": self.seed,
             "data": self.facts().to_dict(),
         }
@@ -341,17 +349,18 @@ class Loader:
             indices = self._planned.get(after) or batches.indices_in(span)
             if self._sampler is not None:
                 self._planned[after] = indices
-            name = batches.named(span.epoch, after, indices)
-            if not (self._quarantined and name.is_in(self._quarantined)):
+            batch_id = batches.named(span.epoch, after, indices)
+            if not (self._quarantined and batch_id.is_in(self._quarantined)):
                 break
-            skipped.append(name)
+            skipped.append(batch_id)
 
+        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch.
         share = cut(len(indices), *self._place, self.micro_batch)
         # A sampler may repeat an index within an epoch, so its samples are seeded by position.
         draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
         keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return BatchPlan(name, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
+        return BatchPlan(batch_id, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
 
     def upcoming(self) -> BatchId | None:
         """Return the id of the next batch without reading it, or None if the data is exhausted.
@@ -367,9 +376,9 @@ class Loader:
         if self._epochs is not None and len(self._ended) >= self._epochs:
             return None
         ordinal = self._ordinal_done + 1
-        while (name := self.batch_id(ordinal)).is_in(self._quarantined):
+        while (batch_id := self.batch_id(ordinal)).is_in(self._quarantined):
             ordinal += 1
-        return name
+        return batch_id
 
     def __iter__(self) -> Iterator[Share]:
         """Yield this rank's Share of each global batch, across epochs. Scripts use `Session.steps` instead.
@@ -386,6 +395,7 @@ class Loader:
         self._is_iterating = True
         # A separate generator keeps DataLoader from consuming the script's random numbers.
         generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
+        # Our datasets collate each micro-batch themselves, so DataLoader must pass their items on as they are.
         options = {"generator": generator, "collate_fn": as_is, **self._options}
         try:
             yield from self._streamed(self._place, options) if self._kind == "stream" else self._mapped(options)

@@ -71,7 +71,8 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
         if not isinstance(member, IterableDataset)
     }
     chains = [inner for member in held.values() if (inner := layers(member, depth - 1))]
-    return [loader, *max(chains, key=len)] if len({id(inner[-1]) for inner in chains}) == 1 else []
+    # The wrapper may hold both an inner wrapper and the loader itself. Only the longest chain has all the layers.
+    return [loader, *max(chains, key=len)] if len({id(chain[-1]) for chain in chains}) == 1 else []
 
 
 def unwrap(loader: Any) -> Any:
@@ -87,9 +88,13 @@ def sampler_attribute(loader: Any) -> str:
 class IndexedPass:
     """One pass over a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
 
-    The first `read` starts the loader with `_requests` in the place of its sampler. The loader takes indices from there
-    as far ahead as it prefetches. `_unread` is a copy of that sequence which advances with the script's reads, so
-    `_next` has the position and the indices of the batch that the script gets next.
+    The first `read` starts the loader with the generator `_feed_indices` in the place of its sampler. The loader takes
+    indices from there as far ahead as it prefetches. `_unread` is a copy of that sequence which advances only with the
+    script's reads. With batches A, B and C:
+
+        in the first read       the loader starts `_feed_indices`, which creates `_unread` and sets `_next` to A
+        after the first read    `current` is A, `_next` is B, and `_unread` has C
+        after the second read   `current` is B, `_next` is C, and `_unread` is empty
 
     A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
     """
@@ -102,6 +107,7 @@ class IndexedPass:
         self._batches: Iterator[Any] | None = None
         self._unread: Iterator[tuple[int, Any]] = iter(())
         self._next: tuple[int, Any] | None = None
+        """(position, indices) of the batch that the script gets next. None before the first read and at the end."""
         self._wrapper = type(loader).__name__ if len(layers(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._requested: deque[int] = deque()
@@ -112,6 +118,7 @@ class IndexedPass:
         """The indices of the batch that was read last, or that could not be read."""
         self._thread = threading.get_ident()
         self._drawing = threading.RLock()
+        """Guards the two copies of the sequence. `tee` is not thread-safe, and a wrapper may read in a thread."""
 
     def read(self) -> Any:
         """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
@@ -190,6 +197,7 @@ class IndexedPass:
             if self._wrapper and self._may_seed():
                 self._requested.append(position)
             if self._base.num_workers:
+                # `own` also seeds the generators that belong to the worker's dataset and collate_fn.
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
                 continue
             if self._may_seed():
@@ -204,6 +212,7 @@ class IndexedPass:
         """
         plan = self._plan
         length = length_of(self._sampler)
+        # Asking for more than the length shows whether the sampler really ends there.
         limit = _CHUNK + (length if length is not None and length <= _MAX_DRAWN_BATCHES else 0)
         order = (list(indices) if type(indices) is list else indices for indices in order)  # a list may be reused
         drawn = deque(islice(order, limit))
@@ -259,11 +268,15 @@ def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterato
             patches.replace("_BaseDataLoaderIter._index_sampler", lambda _: indices, on=loader._iterator)  # noqa: SLF001
 
     with ExitStack() as undo:
+        # The callbacks run in reverse. After the patches are removed, an iterator that was created in the block still
+        # has the proxy, so it is given the real sampler.
         undo.callback(give_persistent_workers, sampler)
         undo.callback(patches.remove)
         patches.replace(f"DataLoader.{name}", lambda _: proxy, on=loader)
         patches.replace(
-            "DataLoader.worker_init_fn", lambda own: partial(init_worker, own, loader.collate_fn), on=loader
+            "DataLoader.worker_init_fn",
+            lambda script_init: partial(init_worker, script_init, loader.collate_fn),
+            on=loader,
         )
         give_persistent_workers(proxy)
         yield

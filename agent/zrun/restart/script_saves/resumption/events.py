@@ -15,7 +15,7 @@ class Occasion(Enum):
     """Why the decision cannot wait any longer."""
 
     TRAINING = auto()
-    """The script's steps are no warm-up."""
+    """The script is training in earnest, so no load is expected any more."""
     SAVE = auto()
     """The script is about to save, or to replace an earlier checkpoint."""
     END = auto()
@@ -49,6 +49,7 @@ class FirstStepTaken:
     """This process has completed its first step."""
 
     in_framework: bool
+    """A framework such as Trainer runs the loop. It has finished loading before its first step."""
 
 
 @dataclass(frozen=True, slots=True)

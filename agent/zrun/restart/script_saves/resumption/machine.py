@@ -148,11 +148,12 @@ class ResumeMachine:
     def _judge_reads(self, event: events.ReadsExamined) -> list[Action]:
         """Decide whether the script has loaded what it has read."""
         is_late = self.state in STEPPED
+        # A reference is a sample of the weights from the save, against which a load can be confirmed.
         has_reference = event.resume is not None and bool(event.resume.candidates)
         if is_late and not has_reference and not event.is_told_to_load:
             return []  # nothing can show that this read was a load
 
-        # A difference must not end the job, and a late read must not count, while the load may be yet to come.
+        # The script has read the file, but may not have applied it yet. Neither accept the read nor fail, but wait.
         if event.weights_differ:
             self._unconfirmed = event.resume
             return []
@@ -195,7 +196,7 @@ class ResumeMachine:
     def _start_over(self, event: events.CheckpointIgnored) -> list[Action]:
         self.has_started_over = True
 
-        # One rank acts for all. A rank that is about to save acts too, because it must not wait for that one.
+        # The rank that wrote the file acts for all. A rank that is about to save acts too, because it cannot wait.
         if not event.is_own_file and event.occasion is not Occasion.SAVE:
             return []
         if event.occasion is Occasion.END:  # the training is done, so it is too late to refuse it

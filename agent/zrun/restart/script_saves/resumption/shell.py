@@ -43,6 +43,7 @@ class Resumption:
         self, rank: RankContext, ledger: Ledger, handover: Handover, *, evidence: ResumeEvidence, output: EarlierOutput
     ) -> None:
         self.checkpoints = evidence.checkpoints
+        """The checkpoint files of earlier attempts, by path. The dict is shared with `evidence`."""
         self.has_workers = False
         """The script has started processes that may train."""
         self._workers_stepped = False
@@ -101,7 +102,7 @@ class Resumption:
         return self.awaits_read and not self.has_resumed()
 
     def _learn_of_other_ranks(self) -> None:
-        """Look for their loads, because one rank may load for all."""
+        """Tell the machine if another rank has loaded a checkpoint, because one rank may load for all."""
         if self.awaits_read and self._machine.state not in LOADED and self._evidence.has_any_rank_loaded():
             self._handle(events.LoadSeen())
 
@@ -166,6 +167,7 @@ class Resumption:
         """Return the resume that the script has made with the files that it has read, once its weights show it."""
         if self._training.uses_session:
             return None
+        # This maps the id of each save to a file that was read from it. None stands for a save with unknown weights.
         reads = self._evidence.saves_read_by_any_rank()
         if not reads:
             return self._find_resume_from_lookalike()
@@ -236,7 +238,7 @@ class Resumption:
     def _ended_after_workers(self, error: BaseException | None, *, succeeded: bool) -> BaseException | None:
         """Conclude for the workers, which do not see the end of the script."""
         ledger_events = self._evidence.events_of_attempt()
-        if "option-failed" in ledger_events:
+        if "option-failed" in ledger_events:  # the resume option that zrun filled in did not work in a worker
             return self._handover.refusal(error, has_read=False)
         if succeeded and self.awaits_read and ledger_events.isdisjoint({"read", "ignored"}):
             self._decide(Occasion.END)
@@ -278,7 +280,7 @@ class Resumption:
             case actions.RecordLateLoad():
                 self._ledger.append("warmed-up")
             case actions.RecordRestore():
-                self._training.protection.is_due = True
+                self._training.protection.is_due = True  # has the agent told anew how the job is protected
                 self._verifier.expect(None)
                 self._ledger.append("resumed")
 
