@@ -71,7 +71,7 @@ class Sources:
         self._written = _FirstFiles()
         self._marked: set[str] = set()
         self._digests: dict[str, str] = {}
-        self._seen: set[str] = set()
+        self._seen_modules: set[str] = set()
         self._module_count = 0
         self._lock = threading.RLock()
 
@@ -143,8 +143,8 @@ class Sources:
             return
         try:
             names = set(sys.modules)
-            new_names = names - self._seen
-            self._seen = names
+            new_names = names - self._seen_modules
+            self._seen_modules = names
             self._module_count = len(names)
             files = [file_of(name) or "" for name in new_names if is_user_module(name)]
             if files := [file for file in files if file.endswith(".py") and file not in self._digests]:

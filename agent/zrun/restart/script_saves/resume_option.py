@@ -44,7 +44,7 @@ _UNSET: Final = (*_OFF, "-1", "none", "never")
 _ZERO_OR_ONE: Final = re.compile(r"\b0\b.*\b1\b|\b1\b.*\b0\b|whether")
 _ANY_CHECKPOINT: Final = Checkpoint(attempt=1, step=1, path="path", folder="folder", file="file", number=1)
 """A dummy, for asking whether an option has any candidate values before there is a checkpoint."""
-_KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
+_QUOTED_KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -195,7 +195,7 @@ def _switch_on(action: argparse.Action) -> str | None:
     if action.type is int:
         is_count = re.search(r"step|iter|epoch", f"{_name(action)} {_help(action)}")
         return "1" if default == "0" and not is_count and _ZERO_OR_ONE.search(_help(action)) else None
-    if isinstance(action.default, str) and default in _OFF[1:] and not _KEYWORD.search(_help(action)):
+    if isinstance(action.default, str) and default in _OFF[1:] and not _QUOTED_KEYWORD.search(_help(action)):
         word = _ON[_OFF.index(default)]
         return word.capitalize() if action.default.istitle() else word
     return None
@@ -217,7 +217,7 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
     if _placeholder(action) == "{step}":
         counts_steps = re.search(r"step|iter", f"{name} {help_text}")
         return [[str(checkpoint.number)]] if counts_steps and checkpoint.number is not None else []
-    keywords = _KEYWORD.findall(help_text)[:1]
+    keywords = _QUOTED_KEYWORD.findall(help_text)[:1]
     may_be_switch = isinstance(action.default, bool) and not keywords
     takes_path = action.type in (None, str, Path) or "path" in help_text
     if action.type is bool or (may_be_switch and not takes_path):

@@ -63,7 +63,7 @@ class RepeatedSteps:
         self.records = records
         self.tolerances: Tolerances = {}
         self._rank = rank
-        self._resumed = resumed
+        self._resumed_step = resumed
         self._compared_step = resumed
         """The last step that has been compared."""
         self._has_agreed = False
@@ -73,13 +73,15 @@ class RepeatedSteps:
         self._last_step_with_samples = max(self._earlier_batches.steps, default=0)
         """The last step whose samples can be compared, or 0 once none can."""
         self._stream = RepeatedStream(self._earlier_batches)
-        self._trained: set[str] = set()
+        self._samples_before_save: set[str] = set()
         """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
     def is_due(self, step: int) -> bool:
         """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
         has_uncompared = self._compared_step < min(step, self._last_step_with_samples)
-        ends_run = has_uncompared and step >= min(self._last_step_with_samples, 2 * self._compared_step - self._resumed)
+        ends_run = has_uncompared and step >= min(
+            self._last_step_with_samples, 2 * self._compared_step - self._resumed_step
+        )
         return ends_run or (step in self.records and step > self._compared_step)
 
     def compare_until(self, newest: StepRecord) -> list[Result]:
@@ -125,7 +127,7 @@ class RepeatedSteps:
         return [] if before is None else self._conclude(self._compare(before, now))
 
     def _compare(self, before: StepRecord, now: StepRecord) -> StepComparison:
-        return compare(before, now, self.tolerances if now.step <= self._resumed + STEPS else {})
+        return compare(before, now, self.tolerances if now.step <= self._resumed_step + STEPS else {})
 
     def _conclude(self, comparison: StepComparison) -> list[Result]:
         """Return what is to be reported: the first agreement, or a difference, which ends the comparing."""
@@ -162,9 +164,9 @@ class RepeatedSteps:
         steps_before_save = [
             earlier_step
             for earlier_step, loader_pass in passes.items()
-            if earlier_step <= self._resumed and loader_pass == passes[comparison.step]
+            if earlier_step <= self._resumed_step and loader_pass == passes[comparison.step]
         ]
-        self._trained = {
+        self._samples_before_save = {
             sample for earlier_step in steps_before_save for sample in self._earlier_batches.used_in(earlier_step)
         }
         effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
@@ -173,13 +175,13 @@ class RepeatedSteps:
     def epoch_ended(self) -> list[Result]:
         """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
         rank = self._rank
-        trained_samples = self._trained
-        self._trained = set()
+        trained_samples = self._samples_before_save
+        self._samples_before_save = set()
         if not trained_samples or rank.rank != 0 or rank.batch_record is None:
             return []
 
         batches = rank.batch_record.read()
-        first = self._resumed + 1
+        first = self._resumed_step + 1
         later_steps = [
             step
             for step, loader_pass in batches.passes.items()

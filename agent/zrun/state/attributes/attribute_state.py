@@ -68,7 +68,7 @@ class LoadedAttributes:
     def __init__(self) -> None:
         self.was_loaded = False
         self.paths: set[str] = set()
-        self._afterwards: dict[str, Any] = {}
+        self._after_load: dict[str, Any] = {}
         """The fingerprint of each attribute just after the framework's latest load."""
 
     @contextmanager
@@ -83,14 +83,14 @@ class LoadedAttributes:
         yield
         if before is not None:
             with guard:
-                self._afterwards = _states(finder.find())
-                self.paths |= {path for path, state in self._afterwards.items() if state != before.get(path)}
+                self._after_load = _states(finder.find())
+                self.paths |= {path for path, state in self._after_load.items() if state != before.get(path)}
 
     def is_derived(self, entry: Found, state: Any) -> bool:
         """Whether a start hook may have computed this number from what was loaded into the same owner."""
         owner = entry.path.rpartition(".")[0]
         is_numeric = isinstance(entry.value, (int, float, torch.Tensor))
-        is_new = is_numeric and state != self._afterwards.get(entry.path)
+        is_new = is_numeric and state != self._after_load.get(entry.path)
         return is_new and any(path.startswith(f"{owner}.") for path in self.paths)
 
 
@@ -138,7 +138,7 @@ class AttributeState:
         """By path: the owner's class, the value's class and the fingerprint, as last taken before the first step."""
         self._objects: dict[str, type] = {}
         """The objects that the set-up and the start hooks create, by path. A restart has them too."""
-        self._changed: set[str] = set()
+        self._paths_to_save: set[str] = set()
         """The paths that every state saves from now on."""
         self._created: set[str] = set()
         """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
@@ -199,7 +199,7 @@ class AttributeState:
             was_loaded = path in self._loaded.paths
             wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, state)
             if _is_exported(survey, entry) or is_generator(value):
-                self._changed.add(path)
+                self._paths_to_save.add(path)
             elif wanted or by_hook or entry.key in self._finder.loaded:
                 self._check_savable(survey, entry, wanted=wanted, by_hook=by_hook)
         return survey
@@ -221,7 +221,7 @@ class AttributeState:
                 self._report(entry, str(error), is_loaded=True)
         else:
             if wanted:
-                self._changed.add(entry.path)
+                self._paths_to_save.add(entry.path)
 
     def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made. After a load they are not the script's own any more."""
@@ -246,12 +246,12 @@ class AttributeState:
         survey = self._finder.find(self._is_late)
 
         for path, entry in survey.attributes.items():
-            if path not in self._changed and self._initial.get(path) == survey.state_of(entry):
+            if path not in self._paths_to_save and self._initial.get(path) == survey.state_of(entry):
                 if path in self._created:
                     state[path] = {"omitted": ""}
                 continue
 
-            self._changed.add(path)  # even if it returns to its first value
+            self._paths_to_save.add(path)  # even if it returns to its first value
             try:
                 record, tensors = self._serialize(survey, entry)
             except CheckpointError as error:
@@ -381,7 +381,7 @@ class AttributeState:
         restoration = self._restoration
         if restoration is None or restoration.is_over:
             return
-        self._changed |= restoration.apply(set_up=self._created | self._changed, final=final)
+        self._paths_to_save |= restoration.apply(set_up=self._created | self._paths_to_save, final=final)
         if final:
             self.restored = {}
             self._resumed_hooks = hook_counts.count_hooks(self._finder)

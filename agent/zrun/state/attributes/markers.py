@@ -44,10 +44,10 @@ _LEAVES_NO_TRACE: Final = re.compile(
     r"|empty_cache|set_(description|postfix)"
 )
 """Calls that produce output or wait, so it does not matter to the training whether they run again."""
-_DRAWS: Final = frozenset({"update", "advance"})
+_ADVANCES_BAR: Final = frozenset({"update", "advance"})
 _DATA: Final = re.compile(r"\w*(dataset|dataloader|sampler)")
 _ORDERINGS: Final = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
-_MAX_FOLLOWED: Final = 16
+_MAX_FOLLOWED_FUNCTIONS: Final = 16
 _UNKNOWN: Final = object()
 
 
@@ -119,7 +119,7 @@ class DoneMarkers:
         """Recognize `self.bar.update(step - self.attribute)`, where the bar is a new one."""
         for call in (node for node in ast.walk(method.tree) if isinstance(node, ast.Call)):
             names = chain_of(call.func)
-            if names[:1] != ["self"] or names[-1] not in _DRAWS or len(names) != 3:
+            if names[:1] != ["self"] or names[-1] not in _ADVANCES_BAR or len(names) != 3:
                 continue
             if self._is_state(attributes_of(owner).get(names[1])):
                 continue
@@ -178,7 +178,7 @@ class DoneMarkers:
 
         if is_unsaved or any(map(_DATA.fullmatch, names[:-1])):
             effects.on_process = True
-        elif parsed is not None and len(effects.visited) < _MAX_FOLLOWED:
+        elif parsed is not None and len(effects.visited) < _MAX_FOLLOWED_FUNCTIONS:
             if parsed.function not in effects.visited:
                 effects.visited.add(parsed.function)
                 self._follow(parsed.body, parsed, receiver, effects)

@@ -85,7 +85,7 @@ class Restoration:
         self._source = source
 
         self._verdicts: dict[str, Verdict] = {}
-        self._by_class: dict[tuple[type, str], Verdict] = {}
+        self._verdicts_by_class: dict[tuple[type, str], Verdict] = {}
         self._overridden: dict[str, list[str]] = {}
         """By path, descriptions of the script's edits that the saved value has overridden."""
         self._replaced: set[str] = set()
@@ -250,13 +250,13 @@ class Restoration:
 
     def _judge(self, owner: Any, key: str) -> Verdict:
         """One verdict holds for all instances of a class."""
-        if (type(owner), key) not in self._by_class:
+        if (type(owner), key) not in self._verdicts_by_class:
             try:
                 verdict = DoneMarkers(self._finder, self._source, self._is_saved).judge(owner, key)
             except Exception:  # odd source must not cost the whole state
                 verdict = Verdict.UNSURE
-            self._by_class[type(owner), key] = verdict
-        return self._by_class[type(owner), key]
+            self._verdicts_by_class[type(owner), key] = verdict
+        return self._verdicts_by_class[type(owner), key]
 
     # Restoring
 

@@ -37,8 +37,8 @@ class Changes:
         self._lazy = {path for path, form in self._structure.items() if form is None}
         self._reported: set[tuple[str, type, str]] = set()
         """The component, the owner's class and the name of each attribute that has been reported."""
-        self._reshaped = False
-        self._overflowed = False
+        self._has_reported_structure = False
+        self._has_reported_overflow = False
 
     def check(self, values: Mapping[str, Any] | None = None) -> list[FoundRisk]:
         """Return the risks that have not been reported yet.
@@ -50,13 +50,13 @@ class Changes:
 
         reshaped = self._reshaped_paths(scan, dtypes=values is not None)
         risks = []
-        if reshaped and not self._reshaped:
-            self._reshaped = True
+        if reshaped and not self._has_reported_structure:
+            self._has_reported_structure = True
             message = f"the model's structure changed during training ({format_list(reshaped, 4)})"
             risks.append(FoundRisk(Risk.MODEL_CHANGED, f"{message}: a restarted script builds the original structure"))
 
-        if not scan.is_complete and not self._overflowed:
-            self._overflowed = True
+        if not scan.is_complete and not self._has_reported_overflow:
+            self._has_reported_overflow = True
             message = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
             risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
 

@@ -21,7 +21,7 @@ _HOOK_ID: Final = -1
 
 It is the same in every step, unlike the ids that torch assigns, so that compiled code is not recompiled.
 """
-_LEAVES: Final = 16
+_MAX_LEAVES: Final = 16
 _listeners: list[Callable[[Any], None]] = []
 """Holds the one listener while this step's forward pass is awaited, and is empty otherwise."""
 
@@ -88,7 +88,7 @@ class Inputs:
 
     def _observe(self, arguments: Any) -> None:
         self.detach()
-        tensors = [leaf for leaf in islice(leaves(arguments), _LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
+        tensors = [leaf for leaf in islice(leaves(arguments), _MAX_LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
         if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return
 

@@ -101,7 +101,7 @@ class Audit:
         self._repeat_guard = Guard("the audit of repeated steps", context.warn)
 
         self._steps_since_scan = 0
-        self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
+        self._measured_steps: deque[int] = deque([step], maxlen=_FIRST_STEPS)
         """The latest steps that were chosen for measuring."""
         self._measured_at = 0.0
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
@@ -152,7 +152,7 @@ class Audit:
         now = time.monotonic()
         likely = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
         if likely or now - self._measured_at >= _MEASURE_EVERY_S:
-            self._measured.append(step)
+            self._measured_steps.append(step)
             self._measured_at = now
             if self._train_state.loader is not None:
                 self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
@@ -163,7 +163,11 @@ class Audit:
 
     def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record the loss that the script has reported for `step`, which may be an earlier one."""
-        if step > self._reported_step and step in self._measured and isinstance(loss := metrics.get("loss"), float):
+        if (
+            step > self._reported_step
+            and step in self._measured_steps
+            and isinstance(loss := metrics.get("loss"), float)
+        ):
             self._reported_step = step  # only the first of a step's reports is recorded
             with self._repeat_guard:
                 self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
@@ -175,7 +179,7 @@ class Audit:
             with self._repeat_guard:
                 self._inputs.step_done()
                 self._recorder.flush(wait=False)
-                if step == self._measured[-1]:
+                if step == self._measured_steps[-1]:
                     groups = self._train_state.param_groups()
                     rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
                     self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})

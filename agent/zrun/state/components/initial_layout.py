@@ -40,7 +40,7 @@ class InitialLayout:
     """
 
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
-        self._began = {
+        self._initial_buffers = {
             key: _shape(tensor)
             for component, model in models.items()
             for name, buffer in model.buffers.items()
@@ -67,7 +67,7 @@ class InitialLayout:
         """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
 
     def rename(self, rename: Callable[[str], str]) -> None:
-        self._began = {rename(name): shape for name, shape in self._began.items()}
+        self._initial_buffers = {rename(name): shape for name, shape in self._initial_buffers.items()}
         self._requires_grad = {rename(name): flag for name, flag in self._requires_grad.items()}
         self._toggled = set(map(rename, self._toggled))
         self._initial_parameters = {rename(name): shape for name, shape in self._initial_parameters.items()}
@@ -77,13 +77,13 @@ class InitialLayout:
     def shapes(self) -> dict[str, list[Any]]:
         """Return the initial [dtype, *shape] of every buffer, and of the parameters that a load has cast."""
         cast = {name: initial for name, initial in self._initial_parameters.items() if name in self._cast_by_load}
-        return {name: _encode_shape(name, initial) for name, initial in (self._began | cast).items()}
+        return {name: _encode_shape(name, initial) for name, initial in (self._initial_buffers | cast).items()}
 
     def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
         """Return the checkpoint values for resized or cast buffers, and for cast parameters."""
         initial_shapes: dict[str, Any] = {}
         for name, buffer in model.buffers.items():
-            initial = self._began.get(f"{component}/{name}")
+            initial = self._initial_buffers.get(f"{component}/{name}")
             # A wrapper is a tensor subclass that holds other tensors, such as a quantized weight.
             if not (is_lazy(buffer) or is_wrapper(buffer)) and initial != _shape(buffer):
                 initial_shapes[name] = _encode_shape(name, initial) if initial is not None else None
@@ -153,7 +153,7 @@ class InitialLayout:
             if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
             if not source.has(full_name):
-                if full_name not in self._began:  # left by a newer checkpoint that failed to load
+                if full_name not in self._initial_buffers:  # left by a newer checkpoint that failed to load
                     model.put(name, None)
                 continue
 
@@ -180,20 +180,20 @@ class OwnModuleDtypes:
     """
 
     def __init__(self, model: ModuleIndex) -> None:
-        self._began = {name: tensor.dtype for name, tensor in (model.parameters | model.buffers).items()}
+        self._initial_dtypes = {name: tensor.dtype for name, tensor in (model.parameters | model.buffers).items()}
 
     def changed(self, model: ModuleIndex) -> dict[str, str]:
         """Return the name of the dtype of each tensor that has been cast."""
         return {
             name: dtype_name(tensor.dtype, name)
             for name, tensor in (model.parameters | model.buffers).items()
-            if tensor.dtype != self._began.get(name, tensor.dtype)
+            if tensor.dtype != self._initial_dtypes.get(name, tensor.dtype)
         }
 
     def load(self, model: ModuleIndex, saved: Mapping[str, str]) -> None:
         """Repeat the casts that `changed` has returned, and undo any other."""
         for name, tensor in (model.parameters | model.buffers).items():
-            wanted = dtype_of(saved[name], name) if name in saved else self._began.get(name, tensor.dtype)
+            wanted = dtype_of(saved[name], name) if name in saved else self._initial_dtypes.get(name, tensor.dtype)
             if wanted != tensor.dtype and model.can_cast(tensor):
                 _cast(tensor, wanted)
 

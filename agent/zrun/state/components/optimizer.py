@@ -31,6 +31,8 @@ from zrun.watch.objects.shards import Replication, Shard, is_sharded, is_wrapper
 Groups = list[list[torch.Tensor]]
 PARTITION_BOUND: Final = {"~partition": None}
 """Stands for a parameter's state that cannot be cut out of the state of a flat tensor of DeepSpeed or FSDP1."""
+_NOT_FILLABLE: Final = 0
+"""The address given to a tensor that cannot be filled in place. It always counts as taken."""
 
 
 def get_class_name(optimizer: Optimizer) -> str:
@@ -160,13 +162,13 @@ class OptimizerState:
         optimizer: Optimizer,
         parameters: Mapping[str, torch.Tensor],
         copies: Callable[[str], Replication],
-        began: Groups,
+        initial_groups: Groups,
     ) -> None:
         self.name = name
         self.optimizer = optimizer
         self._parameters = parameters
         self._names = {id(parameter): name for name, parameter in parameters.items()}
-        self._began = began
+        self._initial_groups = initial_groups
         self._copies = copies
         """Says, by a parameter's name, whether its state should be equal on all ranks."""
         self._inner = local_optimizer(optimizer)
@@ -181,8 +183,8 @@ class OptimizerState:
         group_names = self.names()
         groups = [{"settings": encoded, "names": names} for encoded, names in zip(settings, group_names, strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
-        if self._inner is self.optimizer and self.began() != group_names:
-            values[self.name]["began"] = self.began()
+        if self._inner is self.optimizer and self.initial_names() != group_names:
+            values[self.name]["began"] = self.initial_names()
         shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
 
         for parameter, state in self._inner.state.items():
@@ -226,16 +228,16 @@ class OptimizerState:
         """Parameter names, group by group, in the optimizer's order."""
         return [[self._name(parameter) for parameter in group["params"]] for group in self.optimizer.param_groups]
 
-    def began(self) -> list[list[str]]:
+    def initial_names(self) -> list[list[str]]:
         """Return `names` as it was before training, with "" for parameters that have since been removed."""
         self.names()  # raises CheckpointError for a trained parameter that is in no model
-        return [[self._names.get(id(parameter), "") for parameter in group] for group in self._began]
+        return [[self._names.get(id(parameter), "") for parameter in group] for group in self._initial_groups]
 
     def _regroup(self, saved: Mapping[str, Any]) -> None:
         """Adopt the checkpoint's parameter groups if they evolved from this script's initial groups."""
-        began_alike = saved.get("began") == self.began()
+        began_alike = saved.get("began") == self.initial_names()
         # Otherwise use the initial groups, which undoes the regrouping by an earlier load that has failed.
-        wanted = [group["names"] for group in saved["groups"]] if began_alike else self.began()
+        wanted = [group["names"] for group in saved["groups"]] if began_alike else self.initial_names()
         if self._inner is not self.optimizer or wanted == self.names():
             return
 
@@ -259,7 +261,7 @@ class OptimizerState:
 
         state = self._inner.state
         shared = self.shared_state()
-        taken = {_address(parameter) for parameter in self._parameters.values()} | {0}
+        taken = {_address(parameter) for parameter in self._parameters.values()} | {_NOT_FILLABLE}
         loading = Loading(source, skip, dict(state), taken)
         state.clear()
         for group, parameters in zip(self._inner.param_groups, self._updated(), strict=True):
@@ -285,10 +287,11 @@ class OptimizerState:
         if (paged := _find_paged(self.optimizer)) is None:
             return
         paged.check_overrides()  # they decide each parameter's precision
+        empty_entry = encode({}, "")
         for group_index, group in enumerate(paged.param_groups):
             for index, parameter in enumerate(group["params"]):
                 name = self._names.get(id(parameter))
-                is_saved = name not in skip and source.values.get(f"{self.name}/{name}") not in (None, encode({}, ""))
+                is_saved = name not in skip and source.values.get(f"{self.name}/{name}") not in (None, empty_entry)
                 if is_saved and not paged.state.get(parameter):
                     paged.init_state(group, parameter, group_index, index)
 
@@ -307,9 +310,7 @@ class OptimizerState:
     def _read(self, loading: Loading, key: str, previous: Any, allocator: StateAllocator) -> Any:
         """Read one entry of the state, into the tensors of the `previous` entry where they fit."""
         source = loading.source
-        existing: dict[str, torch.Tensor] = {}
-        with suppress(CheckpointError):
-            encode(_plain(previous), key, existing)
+        existing = _tensors_by_name(previous, key)
         # Reads are normally queued until `source.finish`. Some values need a tensor's content while they are decoded.
         fill = source.fill if reads_tensors(source.values[key]) else source.start_fill
 
@@ -332,14 +333,22 @@ def require_portable(source: CheckpointReader, key: str) -> None:
         raise CheckpointError(f"{key} is not element-wise state, so it cannot be resharded; resume with {saved}")
 
 
+def _tensors_by_name(entry: Any, key: str) -> dict[str, torch.Tensor]:
+    """Return the tensors of a live entry, under the names that a save of it as `key` would give them."""
+    tensors: dict[str, torch.Tensor] = {}
+    with suppress(CheckpointError):  # the load allocates any tensor that is not found
+        encode(_plain(entry), key, tensors)
+    return tensors
+
+
 def _plain(state: Any) -> Any:
     return dict(state) if isinstance(state, Mapping) else state
 
 
 def _address(tensor: torch.Tensor) -> int:
-    """Return the address of a tensor's memory, or 0 if it cannot be filled in place."""
+    """Return the address of a tensor's memory, or _NOT_FILLABLE."""
     local = local_of(tensor)
-    return local.data_ptr() if is_dense(local) and 0 not in local.stride() else 0
+    return local.data_ptr() if is_dense(local) and 0 not in local.stride() else _NOT_FILLABLE
 
 
 def _set(group: dict[str, Any], key: str, value: Any) -> None:

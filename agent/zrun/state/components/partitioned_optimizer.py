@@ -49,18 +49,18 @@ class PartitionedOptimizerState(OptimizerState):
         optimizer: Optimizer,
         parameters: Mapping[str, torch.Tensor],
         copies: Callable[[str], Replication],
-        began: Groups,
+        initial_groups: Groups,
         groups: Sequence[Sequence[Partition | torch.Tensor]],
         weights: Mapping[int, Partition],
     ) -> None:
-        super().__init__(name, optimizer, parameters, copies, began)
+        super().__init__(name, optimizer, parameters, copies, initial_groups)
         listed = {id(member.tensor): member for group in groups for member in group if isinstance(member, Partition)}
         self._partitions = {**weights, **listed}
         self._masters: Groups | None = None
         """The flat master weights of each group, if the optimizer updates those instead of the model's weights."""
         if not listed.keys() <= weights.keys():  # the engine manages the groups, and may empty them between steps
             self._masters = [[member.tensor for member in group if isinstance(member, Partition)] for group in groups]
-            self._began = self._masters
+            self._initial_groups = self._masters
 
     def _updated(self) -> Groups:
         return self._masters or super()._updated()
@@ -68,8 +68,8 @@ class PartitionedOptimizerState(OptimizerState):
     def names(self) -> list[list[str]]:
         return self._names_of(self._updated())
 
-    def began(self) -> list[list[str]]:
-        return self._names_of(self._began)
+    def initial_names(self) -> list[list[str]]:
+        return self._names_of(self._initial_groups)
 
     def _names_of(self, groups: Groups) -> list[list[str]]:
         names = [

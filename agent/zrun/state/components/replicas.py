@@ -94,14 +94,14 @@ class Replicas:
 
         def checksums_of(shared: list[list[int]]) -> list[dict[int, str]]:
             """Compute the checksums that `compare_parts` asks for. Both outer lists have one item, for this rank."""
-            self._raise_everywhere(_attempt(lambda: _add_checksums(sums, shards, shared[0]))[1])
+            self._raise_everywhere(_result_or_error(lambda: _add_checksums(sums, shards, shared[0]))[1])
             return [sums]
 
         # The quick check. If any rank sends None, or a group's digests differ, all ranks make the full comparison.
-        digests, failure = _attempt(group_digests)
+        digests, failure = _result_or_error(group_digests)
         digests_of_ranks = self.consensus.gather_on_rank_zero(digests)
         if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(digests_of_ranks)):
-            described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
+            described, late_failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
             self._raise_everywhere(failure or late_failure)
             (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
             self._groups = _replica_groups(shards, self._comparison.equal)
@@ -144,7 +144,7 @@ class Replicas:
             self._on_divergence(diverged)
 
 
-def _attempt(compute: Callable[[], Any]) -> tuple[Any, str | None]:
+def _result_or_error(compute: Callable[[], Any]) -> tuple[Any, str | None]:
     """Return (result, None) or (None, error text). Raising here would leave the other ranks waiting in a collective."""
     try:
         return compute(), None

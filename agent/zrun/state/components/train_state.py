@@ -472,7 +472,7 @@ class TrainState:
             }
             | self._initial.shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
-            groups={component.name: component.began() for component in self._optimizer_states()},
+            groups={component.name: component.initial_names() for component in self._optimizer_states()},
             lazy=frozenset(
                 name for pair in models.items() for name, tensor in _tensors_of(*pair).items() if is_lazy(tensor)
             ),

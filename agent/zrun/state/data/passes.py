@@ -71,8 +71,9 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
         if not isinstance(member, IterableDataset)
     }
     chains = [inner for member in held.values() if (inner := layers(member, depth - 1))]
+    has_one_loader = len({id(chain[-1]) for chain in chains}) == 1
     # The wrapper may hold both an inner wrapper and the loader itself. Only the longest chain has all the layers.
-    return [loader, *max(chains, key=len)] if len({id(chain[-1]) for chain in chains}) == 1 else []
+    return [loader, *max(chains, key=len)] if has_one_loader else []
 
 
 def unwrap(loader: Any) -> Any:
@@ -108,51 +109,51 @@ class IndexedPass:
         self._unread: Iterator[tuple[int, Any]] = iter(())
         self._next: tuple[int, Any] | None = None
         """(position, indices) of the batch that the script gets next. None before the first read and at the end."""
-        self._wrapper = type(loader).__name__ if len(layers(loader)) > 1 else ""
+        self._wrapper_name = type(loader).__name__ if len(layers(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
-        self._requested: deque[int] = deque()
+        self._undelivered: deque[int] = deque()
         """The positions that the wrapper has yet to receive."""
-        self._sampled = False
-        """The loader has begun to take its indices from `_requests`."""
+        self._is_feeding = False
+        """The loader has begun to take its indices from `_feed_indices`."""
         self.current: Any = None
         """The indices of the batch that was read last, or that could not be read."""
         self._thread = threading.get_ident()
-        self._drawing = threading.RLock()
+        self._order_lock = threading.RLock()
         """Guards the two copies of the sequence. `tee` is not thread-safe, and a wrapper may read in a thread."""
 
     def read(self) -> Any:
         """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
-        self.current = self._next and self._next[1]
+        self.current = None if self._next is None else self._next[1]
         with self._seeding_wrapper():
             if self._batches is None:
-                with _sampling_with(self._base, lambda: self._requests(iter(self._sampler))):
+                with _sampling_with(self._base, lambda: self._feed_indices(iter(self._sampler))):
                     self._batches = iter(self._loader)
                     batch = next(self._batches, END)  # Accelerate starts iterating only now
             else:
                 batch = next(self._batches, END)
 
-        if self._wrapper and not self._sampled:
-            raise UsageError(f"{self._wrapper} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
+        if self._wrapper_name and not self._is_feeding:
+            raise UsageError(f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
         if batch is END and self._next is not None:
-            if self._wrapper:
-                raise UsageError(f"{self._wrapper} yields fewer batches than its DataLoader", _UNWRAP)
+            if self._wrapper_name:
+                raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
             raise RuntimeError("the dataset or collate_fn raised StopIteration")
 
-        with self._drawing:
+        with self._order_lock:
             self._next = next(self._unread, None)
         return batch
 
     def has_next(self) -> bool:
         if self._next is None and self._batches is not None:
             extra = next(self._batches, END)  # the loader stops its workers and counts the epoch
-            if extra is not END and self._wrapper:
-                raise UsageError(f"{self._wrapper} yields more batches than its DataLoader", _UNWRAP)
+            if extra is not END and self._wrapper_name:
+                raise UsageError(f"{self._wrapper_name} yields more batches than its DataLoader", _UNWRAP)
         return self._next is not None
 
     @contextmanager
     def _seeding_wrapper(self) -> Iterator[None]:
         """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
-        if not self._wrapper:
+        if not self._wrapper_name:
             yield
             return
         patches = require("session-loader")
@@ -164,9 +165,9 @@ class IndexedPass:
 
     def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
         batch = original(batches)
-        if self._may_seed() and batches._dataset is self._base.dataset and self._requested:  # noqa: SLF001
+        if self._may_seed() and batches._dataset is self._base.dataset and self._undelivered:  # noqa: SLF001
             # The negative position gives a seed that differs from those of the dataset's reads.
-            seed_sample(self._plan.seed(-1 - self._requested.popleft()))
+            seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))
         return batch
 
     def _may_seed(self) -> bool:
@@ -174,28 +175,31 @@ class IndexedPass:
         return threading.get_ident() == self._thread
 
     def state_dict(self) -> dict[str, Any]:
-        return {"next": self._next and [self._next[0], sampled_digest(self._next[1])]}
+        if self._next is None:
+            return {"next": None}
+        position, indices = self._next
+        return {"next": [position, sampled_digest(indices)]}
 
     def close(self) -> None:
         self._batches = None
 
-    def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
+    def _feed_indices(self, order: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch to the loader, and seed whichever process will read them."""
         requests, self._unread = tee(self._remaining(order))
         self._next = next(self._unread, None)
         seeders = find_seeders(self._base.dataset, self._base.collate_fn)
-        self._sampled = True
-        self._requested.clear()
-        self.current = self._next and self._next[1]
+        self._is_feeding = True
+        self._undelivered.clear()
+        self.current = None if self._next is None else self._next[1]
 
         while True:
-            with self._drawing:
+            with self._order_lock:
                 position, indices = next(requests, (-1, None))
             if position < 0:
                 return
 
-            if self._wrapper and self._may_seed():
-                self._requested.append(position)
+            if self._wrapper_name and self._may_seed():
+                self._undelivered.append(position)
             if self._base.num_workers:
                 # `own` also seeds the generators that belong to the worker's dataset and collate_fn.
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
