@@ -43,6 +43,7 @@ class SnapshotReplicator:
             state = job.machine.state
             shim = job.shim
             plan = state.record.plan
+            # These two fields go into the job's report. They are set again below if the job is being mirrored.
             job.missing_mirror = ""
             job.mirrored_step = 0
             # An idle node goes on serving, because another one may write the job's last snapshot to disk.
@@ -53,9 +54,9 @@ class SnapshotReplicator:
             if is_persisting(state):
                 writers[key_for(plan.key)] = job.writer.status_file
             root = job.storage.folder.root
-            place = parse_location(job.written_spec.checkpoint.dir, root)
-            if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
-                checkpoints[key_for(plan.key)] = place
+            checkpoint_dir = parse_location(job.written_spec.checkpoint.dir, root)
+            if plan.node_rank == 0 and isinstance(checkpoint_dir, Path) and checkpoint_dir.is_relative_to(root):
+                checkpoints[key_for(plan.key)] = checkpoint_dir
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
                 job.missing_mirror = self._mirrors.setdefault(state.job, JobMirrors()).poll(job, plan, shim)
 
@@ -81,7 +82,10 @@ class JobMirrors:
         self._placed_for: tuple[LaunchPlan, int] | None = None
 
     def poll(self, job: JobRunner, plan: LaunchPlan, shim: ShimClient) -> str:
-        """Mirror the sources and pace the local ranks. Return why a mirror is missing, or ""."""
+        """Mirror the sources, pace the local ranks and set `job.mirrored_step`.
+
+        Return why a mirror is missing, or "".
+        """
         self._place(job, plan)
         state = job.machine.state
         snapshot = newest_snapshot(state.record.workers.values())
@@ -92,9 +96,10 @@ class JobMirrors:
         kept_ranks = set(state.record.workers).union(*(source.ranks for source in self._sources))
         mirrored_step = snapshot.step if snapshot else 0  # a node without a source must not lower the job's minimum
         wait_s = 0.0
-        missing = ""
+        why_missing = ""
         for source, mirror in zip(self._sources, self._mirrors, strict=False):
             mirror.poll(source, shim, kept_ranks, now)
+            # The node is short of memory, and is giving up its mirrors.
             if job.memory.is_freeing(Use.MIRRORS):
                 mirror.pace.freed()
             mirror.pace.observe(snapshot.step if snapshot else None, now)
@@ -102,14 +107,14 @@ class JobMirrors:
             mirrored_step = min(mirrored_step, mirror.pace.usable_step)
             wait_s = max(wait_s, mirror.pace.wait_s(now))
             if reason := mirror.pace.missing(now):
-                missing = f"node {source.node} has no mirror on node {state.node} ({reason})"
+                why_missing = f"node {source.node} has no mirror on node {state.node} ({reason})"
 
         # A mirror is of use only while the ranks still hold the same step, so their next snapshot waits for it.
         if job.attempt is not None:
             job.attempt.heartbeats.delay_snapshots(now + wait_s)
         if _shares_checkpoints(job):  # otherwise no mirror outlives the loss of the first node
             job.mirrored_step = mirrored_step
-        return missing
+        return why_missing
 
     def _place(self, job: JobRunner, plan: LaunchPlan) -> None:
         """Find out which nodes this one mirrors, whenever the attempt's layout has changed."""
@@ -123,6 +128,7 @@ class JobMirrors:
             self._mirrors.append(Mirror(partial(self._limit, job), partial(_warn, state)))
 
     def _limit(self, job: JobRunner) -> int:
+        """Return the bytes that one mirror may use, which is an equal share of the budget for all mirrors."""
         return job.memory.limit(Use.MIRRORS) // max(1, len(self._sources))
 
     def close(self) -> None:
@@ -135,8 +141,8 @@ def _shares_checkpoints(job: JobRunner) -> bool:
     if not env.get(env.UNSHARED_RUN_DIR):
         return True
     root = job.storage.folder.root
-    place = parse_location(job.written_spec.checkpoint.dir, root)
-    return not (isinstance(place, Path) and place.is_relative_to(root))
+    checkpoint_dir = parse_location(job.written_spec.checkpoint.dir, root)
+    return not (isinstance(checkpoint_dir, Path) and checkpoint_dir.is_relative_to(root))
 
 
 def _warn(state: NodeState, text: str) -> None:

@@ -44,7 +44,9 @@ def build_job_report(
     beats = [record.ranks[rank].heartbeat for rank in sorted(record.ranks)]
     rows = attempt.watched.rows(record.ranks, now) if attempt is not None else []
     waiting = attempt.watched.waiting(record.living_ranks, now) if attempt is not None else {}
-    moved = {rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None}
+    last_progress_at = {
+        rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None
+    }
     # Each stalled rank's position in the collectives of its process groups.
     standings = attempt.watched.standings(record.ranks, now) if attempt is not None else {}
 
@@ -83,10 +85,11 @@ def build_job_report(
         stages={str(worker.rank): sorted(worker.stages) for worker in record.ranks.values() if worker.stages},
         master_port=record.port,
         standings={str(rank): [position.pack() for position in positions] for rank, positions in standings.items()},
+        # A meeting is one of zrun's own exchanges among the ranks. Only ranks that stand still report theirs.
         meetings={
             str(rank): beat.meetings
             for rank, worker in record.ranks.items()
-            if (beat := worker.heartbeat) and beat.meetings and now - moved[rank] >= STILL_S
+            if (beat := worker.heartbeat) and beat.meetings and now - last_progress_at[rank] >= STILL_S
         },
         sharded_modules=_sharded_modules(state, attempt, standings),
         collective_timeout_s=record.collective_timeout_s,
@@ -95,7 +98,9 @@ def build_job_report(
         source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
         source_calls={str(worker.rank): worker.call for worker in record.living_ranks if worker.call},
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
-        communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
+        communicator_errors=attempt.logs.communicator_errors.unresolved(last_progress_at)
+        if attempt is not None
+        else {},
         mirrored=held.mirrors,
         missing_mirror=missing_mirror,
         mirrored_step=mirrored_step,
@@ -135,6 +140,7 @@ def _largest(of_ranks: list[float | None]) -> float | None:
 def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
     """Return the data files that the ranks have opened for appending; after their end, only those that have grown."""
     sizes = {path: size for path, size in state.record.appended.items() if size is not None}
+    # `swept` means that the attempt's processes have been killed and cleaned up.
     ended = sizes and state.record.swept
     return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
 
@@ -149,12 +155,15 @@ def _phase_names(workers: Iterable[WorkerRecord]) -> dict[str, str]:
 
 
 def _has_dropped_snapshots(held: HeldMemory) -> bool:
-    """The ranks' heartbeats still name a snapshot whose memory the agent has freed."""
+    """Return whether the agent has freed the snapshots' memory. The heartbeats still name a snapshot then."""
     return Use.SNAPSHOTS.value in held.given_up and not held.snapshots
 
 
 def newest_snapshot(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
-    """Return the newest snapshot that all ranks have. Each retains two, so it is the oldest of their newest."""
+    """Return the newest snapshot that all ranks have.
+
+    Each rank keeps two. If one rank has steps 10 and 20, and another already has 20 and 30, the answer is 20.
+    """
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     steps = [heartbeat.memory_step for heartbeat in heartbeats if heartbeat.memory_step is not None]
     if not steps or len(steps) < len(workers):
@@ -213,6 +222,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
             (failure.rank, failure.kind, failure.exit_code, failure.signal, failure.exception)
             for failure in state.failures()
         ),
+        # This becomes true once every rank has completed a step.
         all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.ranks.values()),
         _pause_counter(state),
     )

@@ -32,11 +32,13 @@ class RunStorage:
         self.thread = StorageThread()
         self._run_dir = self._in_use = run_dir
         self._local = local
+        """A node-local directory for `staged`. If it is None, files are written straight to their target."""
         self._warn = warn
         self._probed_at = -math.inf
         self._reported = False
 
     def poll(self) -> None:
+        """Warn once about each stall that has lasted REPORT_AFTER_S."""
         stalled = self.thread.stalled_s >= REPORT_AFTER_S
         if stalled and not self._reported:
             self._warn(f"the storage of {self._in_use} stopped answering; logs and ranks that use it wait")
@@ -44,6 +46,7 @@ class RunStorage:
 
     def may_block(self, others: Sequence[Path], still_s: float) -> bool:
         """Whether a stall of the run directory or of `others` may be why a rank has stood still for `still_s`."""
+        # The probe runs in the background. If it hangs, a later call sees that in `stalled_s`.
         if still_s >= PROBE_S and self.thread.idle and time.monotonic() >= self._probed_at + PROBE_S:
             self._probed_at = time.monotonic()
             self.thread.start(lambda: self._probe([*others, self._run_dir]))

@@ -132,6 +132,7 @@ class Capture:
         """Whether the script has a checkpoint of its own, so that a refused resume would not begin at step 1."""
 
         self._around_backward: set[LoopKey] = set()
+        """The loops that have enclosed a call of `backward()` since the last search for the nest."""
         self._wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
         """The script's DistributedDataParallel objects."""
         self._steps_before = 0
@@ -203,6 +204,7 @@ class Capture:
             raise RuntimeError("another trace function has replaced zrun's")
         if self._stage is _CaptureStage.SEARCHING and self._is_plain_loop():
             self._around_backward |= finding.keys_of(finding.loops_around(sys._getframe()))  # noqa: SLF001 - documented
+            # The order of DDP's buckets must be recorded from now on, although the saving begins only later.
             for wrapper in self._wrappers:
                 ddp_buckets.record_early(wrapper)
 
@@ -210,6 +212,7 @@ class Capture:
         """Refuse a resume in which the script updates its weights too early."""
         if self._stage is not _CaptureStage.REENTERING or self.reentry is None or self._plan is None:
             return
+        # The set-up may take as many steps as it did in the first attempt. Inside the nest, it may take none.
         if self.reentry.has_begun or self._training.step >= self._plan.steps_before:
             self.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
@@ -235,6 +238,7 @@ class Capture:
 
         if self._prologue is not None:
             self._prologue.report()
+        # Before the first safe point there is no saver, and a trace is needed to create it.
         is_due = self._saver is None or self._saver.is_due()
         if self._tracer.is_armed or not is_due:
             return self._tracer.is_armed
@@ -269,6 +273,7 @@ class Capture:
         self._leave(failed=True)
 
     def _end_step(self) -> None:
+        """Let the savers act, and then release the frame and the state that were held for this step."""
         try:
             if self._stage is _CaptureStage.SAVING:
                 self._training.end_step()
@@ -286,6 +291,7 @@ class Capture:
     # Finding the loop
 
     def _is_plain_loop(self) -> bool:
+        """Return whether only the optimizers count the steps, and no Session or framework saves the training."""
         is_followed_otherwise = self._training.savers or self._training.saves_for_framework or _SESSION in sys.modules
         return self._training.source is StepSource.OPTIMIZERS and not is_followed_otherwise
 
@@ -309,6 +315,7 @@ class Capture:
             outcome = error.reason
         self._around_backward.clear()
 
+        # `distinct` returns each different answer, with the lowest rank that gave it.
         outcomes = [answer for answer, _ in self._sequence.open().distinct(outcome)]
         if reasons := [answer for answer in outcomes if isinstance(answer, str)]:
             raise RefusalError(reasons[0])
@@ -347,6 +354,7 @@ class Capture:
         loops = self._loops
         ranks = self._sequence.open()
 
+        # A route leads from a variable to a model or optimizer. Only the models that all ranks have are chosen.
         scopes = loops.scopes(frame, only_live=True)
         all_routes = [routes for routes, _ in ranks.distinct(find_routes(loops.own, scopes))]
         models, optimizers = all_routes[0]
@@ -361,6 +369,7 @@ class Capture:
         reached = set(map(id, components.held().values()))
         stepping = optimizer_steps_of(self.rank).stepping()
         if any(id(optimizer) not in reached and "param_groups" in vars(optimizer) for optimizer in stepping):
+            # `_take_baseline`, below, raises this refusal on all ranks together.
             self._loop_state.refusal = RefusalError("no variable leads to the optimizer")
 
         self._plan = LoopPlan(
@@ -376,6 +385,7 @@ class Capture:
 
         self._loop_state.read_checkpoint = self.tracker.resumption.has_resumed()
         saver = self._take_baseline()
+        # The series of saves starts from the live state. None says that nothing was restored.
         self._sequence.continue_after(self._training.step)
         self._sequence.saver.adopt({"training": self._plan.training}, components.strategy, self.rank.rank)
         self._sequence.saver.save_initial(None)
@@ -428,6 +438,7 @@ class Capture:
         values = newest.run_state if newest is not None else {}
         state = values if values.get("training") == planned.training else None
 
+        # `reason` says why zrun's state is not to be used. It is None if the resume may go ahead.
         decision = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
         reason, needs_restart = ranks.broadcast_from_rank_zero(decision)
         if reason is None:
@@ -461,6 +472,7 @@ class Capture:
                 hint="the next attempt resumes from the one before it",
             )
         self._restored = restored
+        # The tracker now puts back those of the script's saves that the set-up has removed.
         self.tracker.resumed_elsewhere()
         return components
 
@@ -601,8 +613,10 @@ class Capture:
             else:
                 sequence.saver.finish()
                 if self.rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self.rank)):
+                    # zrun's checkpoints are marked for deletion, which happens once the job has succeeded.
                     sequence.cache.training_ended(framework_saved=False)
 
+        # Empty objects replace all that refers to the script's models.
         sequence.saver.attach(TrainState())
         sequence.saver.policy = DiskPolicy()
         sequence.use = Use.TAKEN  # the job's states are the loop's

@@ -69,6 +69,7 @@ class Loops:
         except RefusalError as declined:
             refusal.report(rank, "zrun does not save this loop", declined)
             return
+        # The guard turns an error into a warning, and the pause hides zrun's own file operations from the tracker.
         with Guard("checkpoint.capture_loop", rank.warn), tracker.paused():
             self._prepare(tracker, plan.Start(list(arguments), env.snapshot()))
 
@@ -99,12 +100,14 @@ class Loops:
         Nodes may see different ledgers. A refusal on any of them counts.
         """
         entry = plan.newest_entry(tracker.entries)
+        # There is nothing to agree on in a first attempt, or on a single node.
         if self._rank.attempt < 2 or int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return entry
 
         entries: list[Entry] = []
         for event in (REFUSED, plan.PLANNED):
             own = [json.dumps(entry)] if entry is not None and entry["event"] == event else []
+            # Through the rendezvous store, all ranks get the entry of one rank that has this event.
             entries += map(json.loads, restart_args.of_any_rank(self._rank, own, event))
         return plan.newest_entry(entries)
 
@@ -179,6 +182,7 @@ class Loops:
         reentry = None if self._capture is None or self._rank.child else self._capture.reentry
         if reentry is None or reentry.is_over:
             return None
+        # Frame 1 is the hook above, and frame 2 runs the script's loop.
         caller = sys._getframe(2)  # noqa: SLF001 - documented
         # `leave` runs in a `finally` block. If the script's exception has ended the loop, that is the real cause.
         in_flight = sys.exc_info()[1] if name == "leave" else None
@@ -197,6 +201,7 @@ def _require_hooks() -> Tracker:
 
 
 def _levels_in(nest: Nest, module: str) -> dict[int, int]:
+    """Return the level of each of the nest's loops in this module, by the loop's first line."""
     return {level.loop.lineno: number for number, level in enumerate(nest.levels) if level.module == module}
 
 

@@ -33,7 +33,7 @@ async def stacks_of_workers(
 ) -> list[str]:
     """Return the frames of each worker's main thread, innermost first. `spy` returns py-spy's dump, or nothing.
 
-    `ranks` are the pids of all ranks, which may be this one's children.
+    `ranks` has the pids of all ranks. They may be children of `rank_pid`, and must not be taken for its workers.
     """
     threads = {pid: thread for pid in procfs.descendants(rank_pid, ranks) if (thread := _answering_thread(pid))}
     stacks = await asyncio.gather(*(_stack_of(pid, thread, spy) for pid, thread in threads.items()))
@@ -75,11 +75,13 @@ def _own_frames(dump: str) -> str:
 
 
 def _answering_thread(pid: int) -> int | None:
+    """Return the id of the thread named NAME, or None if the process has no such thread."""
     tasks = procfs.list_or_empty(procfs.PROC / f"{pid}/task")
     return next((int(task.name) for task in tasks if procfs.read_or_empty(task / "comm").strip() == NAME), None)
 
 
 async def _stack_of(pid: int, thread: int, spy: Callable[[int], Awaitable[str]]) -> str:
+    """Try the answering thread, then py-spy, then STUCK_SIGNAL. Return "" if none of them gives a stack."""
     started = procfs.read_start_time(pid)
     try:
         dump = _dump_file(pid)
@@ -122,4 +124,5 @@ async def _request(dump: Path, ask: Callable[[], object]) -> str:
 def _catches(pid: int, number: int) -> bool:
     """Whether the process has a handler for the signal, which would otherwise kill it."""
     caught = re.search(rb"^SigCgt:\s*([0-9a-f]+)", procfs.read_proc(pid, "status"), re.MULTILINE)
+    # SigCgt is a bit mask, whose lowest bit stands for signal 1.
     return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)

@@ -43,7 +43,10 @@ class Profiles:
     async def take(
         self, profile: Profile, steps: int, into: Path, is_alive: Callable[[], bool], report: Callable[[Profile], None]
     ) -> Profile:
-        """Return the result, with the trace in the directory `into`. `report` gets the states before it."""
+        """Record `steps` steps, and return `profile` with the outcome filled in.
+
+        The trace goes into the directory `into`. `report` gets the intermediate states, "waiting" and "recording".
+        """
         rank = profile.rank
         if rank in self._busy:
             return replace(profile, state="refused", why="it is already recording a profile")
@@ -90,6 +93,7 @@ class Profiles:
         """Wait until the rank's answer to `request` has another state than `after`."""
         deadline = time.monotonic() + ANSWER_S
         while time.monotonic() < deadline:
+            # This is asked before the read, so that an answer that the rank wrote just before its exit is not missed.
             was_alive = is_alive()
             answer = parse_object(read_or_empty(profiles.answer_path(self._spool_dir, rank)).encode())
             if answer.get("request") == request and answer.get("state") != after:

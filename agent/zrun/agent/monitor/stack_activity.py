@@ -51,6 +51,7 @@ def _of_main_thread(stack: str) -> str:
 @dataclass(frozen=True, slots=True)
 class _Sample:
     place: tuple[int, int, int]
+    """The rank's counters of progress when the stack was taken. See `place_of`."""
     at: float
     works: bool
     computes: bool
@@ -84,7 +85,7 @@ class StackActivity:
         return sample.stack if unread and sample is not None and sample.place == place_of(heartbeat) else None
 
     def due(self, heartbeats: Mapping[int, HeartbeatState], now: float) -> list[int]:
-        """Return the ranks to resample because they have made no progress since their last sample."""
+        """Drop the samples of ranks that have made progress, and return the ranks that are due for a new sample."""
         moved = [
             rank
             for rank, sample in self._samples.items()

@@ -32,6 +32,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
 
 COLLECTIVES: Final = 50
+"""How many of a rank's latest collectives are written."""
 DUMP_SIGNAL: Final = SIGRTMIN + 4
 LIMIT_S: Final = 3.0
 LARGEST_DUMP: Final = 1 << 20
@@ -108,7 +109,7 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
 
 
 def user_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
-    """Map ranks to the file:line of their innermost frame in user code, where there is one."""
+    """Map ranks to the file:line of their innermost frame in user code. Ranks without such a frame are left out."""
     places = {rank: users.in_stack(text) for rank, text in taken.own.items()}
     return {rank: format_location(place, start) for rank, place in places.items() if place is not None}
 
@@ -158,6 +159,7 @@ async def stack_of(target: DumpTarget) -> str:
 
     if _blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
+    # A stopped process, in state T or t, cannot answer a signal.
     if stat.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
         text = await _request_dump(target, stat.proc)
         if text:
@@ -175,24 +177,24 @@ def _blocked(worker: WorkerRecord) -> bool:
 
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     """Signal the rank, and return what it appends to its dump file once that has stopped growing."""
-    before = _size(target.dump)
+    size_before = _size(target.dump)
     if not syscalls.send(proc.pid, STUCK_SIGNAL if _blocked(target.worker) else DUMP_SIGNAL, proc.started):
         return ""
 
     began = grew_at = time.monotonic()
-    size = before
+    size = size_before
     while time.monotonic() < began + _dump_timeout_s(target.worker):
-        if size != before and time.monotonic() >= grew_at + QUIET_S:
+        if size != size_before and time.monotonic() >= grew_at + QUIET_S:
             break
         await asyncio.sleep(QUIET_S / 5)
         if (newer := _size(target.dump)) != size:
             size = newer
             grew_at = time.monotonic()
 
-    if size == before:
+    if size == size_before:
         return ""
     with target.dump.open("rb") as file:
-        file.seek(before)
+        file.seek(size_before)
         return file.read().decode("utf-8", "replace")
 
 
@@ -207,6 +209,7 @@ async def _spied_stack(pid: int) -> str:
 
 
 async def _spy(pid: int) -> str:
+    """Return py-spy's dump, or its error after the prefix "py-spy:", or "" if it is not installed."""
     beside_python = Path(sys.executable).parent / "py-spy"
     program = str(beside_python) if beside_python.exists() else shutil.which("py-spy")
     if program is None:
@@ -234,6 +237,7 @@ async def _spy(pid: int) -> str:
 
 
 def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
+    """Return the rank's entry in node-NODE.json."""
     worker = target.worker
     heartbeat = target.worker.heartbeat
     stat = procfs.read_stat(worker.pid) if worker.pid else None

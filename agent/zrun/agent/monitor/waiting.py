@@ -49,6 +49,7 @@ class _Stall:
     switches: dict[int, int] = field(default_factory=dict)
     """How often each process has gone to sleep so far, by pid."""
     woke_at: list[float] = field(default_factory=list)
+    """The times of the latest wake-ups, at most WAKE_UPS of them."""
 
 
 class Waiting:
@@ -77,7 +78,10 @@ class Waiting:
             stall.found = Wait.POLLS if sleeps_in_polling_loop(source, line) else None
 
     def reason(self, rank: int, pid: int, place: object, now: float, *, disturbed: bool) -> Wait | None:
-        """Return what the rank waits for. `disturbed`: the agent may have woken it since the previous call."""
+        """Count the rank's wake-ups since the previous call, and return what it waits for, or None.
+
+        `disturbed` says that the agent itself may have woken the rank meanwhile, so those wake-ups do not count.
+        """
         stall = self._stalls.get(rank)
         if stall is None or stall.place != place:
             return None
@@ -100,14 +104,14 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
     bound counts too, unless it may be torch's own. gloo and NCCL listen on ports that the kernel chooses, NCCL also on
     its RAS port, and torch's store on a port to which the same processes are connected.
     """
-    held = {inode for pid in family for inode in sockets_of(pid)}
+    open_inodes = {inode for pid in family for inode in sockets_of(pid)}
     for row in socket_table("unix"):
         if row[_UNIX_FLAGS] == _UNIX_LISTENS:
             inode = int(row[_UNIX_INODE])
-            if inode in held and inode in bound:
+            if inode in open_inodes and inode in bound:
                 return True
 
-    rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[_TCP_INODE]) in held]
+    rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[_TCP_INODE]) in open_inodes]
     not_servers = {_NCCL_RAS_PORT, *(_port(row[_TCP_REMOTE]) for row in rows)}
     low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
     for row in rows:
@@ -162,8 +166,8 @@ def _blocks(node: ast.AST) -> Iterator[list[ast.stmt]]:
 
 
 def _ends_on_condition(loop: ast.While | ast.For) -> bool:
-    tests = isinstance(loop, ast.While) and not isinstance(loop.test, ast.Constant)
-    return tests or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(loop))
+    has_condition = isinstance(loop, ast.While) and not isinstance(loop.test, ast.Constant)
+    return has_condition or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(loop))
 
 
 def _user_source(stack: str) -> tuple[str, int]:
@@ -173,7 +177,11 @@ def _user_source(stack: str) -> tuple[str, int]:
 
 
 def _pollers(pid: int, stack: str) -> list[int]:
-    """Return the pids whose wake-ups count. A DataLoader and its workers always poll, so there only sleepers do."""
+    """Return the pids whose wake-ups count as polling.
+
+    A rank that waits for a DataLoader, in `_try_get_data`, always polls, and so do the loader's workers. In that case
+    only the descendants that are in a call of sleep count.
+    """
     if "_try_get_data" not in stack:
         return [pid]
     return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]

@@ -105,6 +105,8 @@ class CoordinatorClient:
         self._log = log
 
         self._where = LeaderLocator()
+        # `changed` sets both events. The first wakes `_send`, and the second `wait_for_change`.
+        """Chooses which coordinator to try next: the leader, if a response has named it, or else each in turn."""
         self._changed = asyncio.Event()
         self._awaited_change = asyncio.Event()
 
@@ -194,6 +196,7 @@ class CoordinatorClient:
             await asyncio.sleep(ADDRESS_POLL_S)
 
     async def _exchange(self, socket: ClientConnection) -> None:
+        """Send the hello, and then send and receive until either direction ends. Raises that direction's error."""
         if self.opened is not None:
             await self.opened(str(socket.local_address[0]))
         await socket.send(encode_frame(self._hello()))
@@ -299,6 +302,7 @@ def encode_frame(message: Up) -> bytes:
 
 
 def _plain(message: Up) -> Any:
+    """Convert a message to built-in types, without the text and integers that cannot be encoded."""
     return limit_integers(encodable(msgspec.to_builtins(message, builtin_types=(bytes, bytearray, memoryview))))
 
 

@@ -40,6 +40,7 @@ class PeerGroup:
 
 
 def _id(key: str) -> bytes:
+    """Return the key id, which tells the receiver which attempt's key to use without revealing it."""
     return hashlib.sha256(b"id" + key.encode()).digest()[:8]
 
 
@@ -59,6 +60,7 @@ class PeerPort(asyncio.DatagramProtocol):
         self._on_answer = on_answer
         self._transport: asyncio.DatagramTransport | None = None
         self._groups: dict[bytes, PeerGroup] = {}
+        """The attempts for which this node answers, by key id."""
         self._pending: dict[tuple[bytes, int], list[bytes]] = {}
         """The nonces of the unanswered pings, by key id and node rank."""
 

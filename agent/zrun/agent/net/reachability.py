@@ -29,6 +29,7 @@ PING_FRACTION: Final = 0.1
 IDLE_PING_S: Final = 5.0
 """Ping interval in normal operation, to find a blocked port before it matters."""
 LEAVING_PING_S: Final = 1.0
+"""The longest ping interval while this node is shutting down."""
 PEER_WARNING_S: Final = 15.0
 LEAVE_LEASES: Final = 10.0
 LEAVE_S: Final = 30.0
@@ -60,6 +61,8 @@ class Reachability:
         self._groups: list[PeerGroup] = []
         self._joint: dict[tuple[str, int], JointProgress] = {}
         """By job and attempt."""
+        # `_away`: the ranks are running on without a coordinator, and that has been logged. `_was_cut_off`: a job was
+        # cut off, and contact with the coordinator has not returned since.
         self._away = self._was_cut_off = False
 
     async def open(self, address: str) -> None:
@@ -94,22 +97,24 @@ class Reachability:
             if (plan := state.record.plan) is not None and plan.lease is not Lease.NONE
         ]
         self._groups = [group for doing, group in leased if doing in ACTIVE_STATES]
+        # A node whose ranks have finished no longer pings, but still answers the nodes that are running.
         self.port.serve([group for doing, group in leased if doing in ACTIVE_STATES | {Doing.FINISHED}])
         self._ping_peers()
 
         cut_off = self._find_lost_saves(states)
-        away = ""
+        why_continuing = ""
         for group in self._groups:
             peers = group.others if group.plan.lease is Lease.SHARED else []
             assessment = self.reach.assess(group.job, peers, lease_s, self._joint_at(group.job, group.plan.attempt))
             if assessment.reading is Connectivity.CUT_OFF:
                 cut_off[group.job] = assessment.why
             elif assessment.reading in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
-                away = assessment.why
+                why_continuing = assessment.why
 
-        if away and not self._away:
-            self._log.warning("continuing without coordinator", why=away)
-        self._away = bool(away)
+        if why_continuing and not self._away:
+            self._log.warning("continuing without coordinator", why=why_continuing)
+        self._away = bool(why_continuing)
+        # DOUBT is the fraction of a lease after which the coordinator counts as silent.
         self._was_cut_off = bool(cut_off) or (self._was_cut_off and self.reach.quiet_s >= DOUBT * lease_s)
         return cut_off
 
@@ -144,6 +149,7 @@ class Reachability:
         return self._was_cut_off and self.reach.quiet_s >= max(LEAVE_S, LEAVE_LEASES * self._lease_s)
 
     def _observe_ranks(self, states: Sequence[NodeState]) -> None:
+        """Update the progress of each current attempt's joint collectives, and forget the other attempts."""
         known = self._joint
         self._joint = {}
         for state in states:
@@ -153,6 +159,7 @@ class Reachability:
                 self._joint[key].observe(state.record.living)
 
     def _joint_at(self, job: str, attempt: int) -> float:
+        """Return when the attempt's ranks last made joint progress, or -inf if that is unknown."""
         return joint.at if (joint := self._joint.get((job, attempt))) else -math.inf
 
     def _ping_peers(self) -> None:

@@ -62,11 +62,11 @@ class MirrorSource:
 def find_sources(plan: LaunchPlan, ranks_here: int) -> list[MirrorSource]:
     """Return the nodes whose mirrors this one holds. The port is 0 for one that serves no snapshots."""
     sources = []
-    for number, holder in place_mirrors(plan.peers).items():
+    for source_node_rank, holder in place_mirrors(plan.peers).items():
         if holder == plan.node_rank:
-            peer = plan.peers[number]
+            peer = plan.peers[source_node_rank]
             port = peer.port if plan.key else 0
-            ranks = plan.ranks_of(number, ranks_here)
+            ranks = plan.ranks_of(source_node_rank, ranks_here)
             sources.append(MirrorSource(peer.node, peer.address, port, key_for(plan.key), ranks, plan.attempt))
     return sources
 
@@ -86,7 +86,11 @@ class Mirror:
         self._warned: set[type[Exception]] = set()
 
     def poll(self, source: MirrorSource, shim: ShimClient, own: Collection[int], now: float) -> None:
-        """Start a sync if one is due. Called on every loop iteration. The snapshots of the ranks in `own` stay."""
+        """Start a sync if one is due.
+
+        It is called on every loop iteration. A sync frees the local files of all ranks other than the source's and
+        those in `own`.
+        """
         if source.attempt != self._attempt:
             self._attempt = source.attempt
             self.pace = MirrorPace()
@@ -171,6 +175,7 @@ class _Original:
     """
 
     copy: PeerSnapshot
+    """The snapshot's entry in the source's listing: its file name, rank, step, size and seal."""
     header: dict[str, Any]
     size: int
     text: bytes
@@ -191,6 +196,7 @@ class _Original:
 
     @property
     def needed(self) -> int:
+        """The number of bytes that the mirror has to copy."""
         return sum(end - start for start, end in self.ranges())
 
     def trailer(self) -> bytes:
@@ -227,6 +233,7 @@ def sync_snapshots(
             _forget(files, {*source.ranks, *own})
 
         if originals:
+            # The size of each rank's mirror: that of its new snapshot, or else what its slots hold now.
             sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in slots.items()}
             sizes |= {original.copy.rank: original.needed for original in originals}
             # A rank that has no snapshot yet is taken to be like the others.
@@ -239,6 +246,7 @@ def sync_snapshots(
     finally:
         memory.close()
 
+    # A step counts only if every rank has a snapshot of that step, and none of them was being overwritten.
     steps = {copy.step for copy in newest.values()}
     if len(newest) == len(source.ranks) and len(originals) == len(unmirrored) and len(steps) == 1:
         return SyncResult(steps.pop())
@@ -279,16 +287,20 @@ def _header_length(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
     raw = _read(memory, copy.name, copy.bytes - SEAL.size, SEAL.size)
     if len(raw) < SEAL.size:
         return None
-    magic, size, count, digest = SEAL.unpack(raw)
-    return count if (magic, size + count + SEAL.size, digest.hex()) == (SLOT_MAGIC, copy.bytes, copy.seal) else None
+    magic, size, header_bytes, digest = SEAL.unpack(raw)
+    return (
+        header_bytes
+        if (magic, size + header_bytes + SEAL.size, digest.hex()) == (SLOT_MAGIC, copy.bytes, copy.seal)
+        else None
+    )
 
 
 def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
     """Return None if the snapshot is being overwritten."""
-    if (count := _header_length(memory, copy)) is None:
+    if (header_bytes := _header_length(memory, copy)) is None:
         return None
-    size = copy.bytes - SEAL.size - count
-    text = _read(memory, copy.name, size, count)
+    size = copy.bytes - SEAL.size - header_bytes
+    text = _read(memory, copy.name, size, header_bytes)
     return _Original(copy, json.loads(text), size, text) if hashlib.sha256(text).hexdigest() == copy.seal else None
 
 

@@ -99,6 +99,7 @@ class SnapshotServer:
     def __init__(self) -> None:
         self._server: asyncio.Server | None = None
         self._catalogs: dict[str, SnapshotCatalog] = {}
+        """The catalogs by key id, with which a client names an attempt's key without revealing it."""
 
     async def open(self, address: str, port: int) -> None:
         """Listen on all addresses of the family of `address`, since peers may use another one. Raises OSError."""
@@ -133,11 +134,12 @@ class SnapshotServer:
             call = await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
             requested_id, client_nonce = CALL.unpack(call)
 
-            name = requested_id.hex()
-            catalog = self._catalogs.get(name)
+            catalog_id = requested_id.hex()
+            catalog = self._catalogs.get(catalog_id)
             if catalog is not None:
                 codec = MessageCodec(catalog.key, nonce + client_nonce)
-                while self._catalogs.get(name) is catalog and await self._answer(catalog, codec, reader, writer):
+                # The connection also ends once `serve` has withdrawn or replaced its catalog.
+                while self._catalogs.get(catalog_id) is catalog and await self._answer(catalog, codec, reader, writer):
                     pass
         except (OSError, ValueError, TypeError, KeyError, asyncio.IncompleteReadError):
             pass  # an invalid or disconnected client; a real peer retries
@@ -150,10 +152,10 @@ class SnapshotServer:
         self, catalog: SnapshotCatalog, codec: MessageCodec, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> bool:
         """Answer one request. Return False to close the connection."""
-        length, proof = MESSAGE_HEADER.unpack(
+        length, signature = MESSAGE_HEADER.unpack(
             await asyncio.wait_for(reader.readexactly(MESSAGE_HEADER.size), _IDLE_TIMEOUT_S)
         )
-        request = codec.decode(proof, await reader.readexactly(length)) if length <= MAX_MESSAGE_BYTES else None
+        request = codec.decode(signature, await reader.readexactly(length)) if length <= MAX_MESSAGE_BYTES else None
         if request is None:
             return False
 
@@ -173,7 +175,10 @@ class SnapshotServer:
 
 
 async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, writer: asyncio.StreamWriter) -> bool:
-    """Send a byte range. Return False if the file shrank meanwhile, so that the client is not left waiting."""
+    """Send the range of `request["bytes"]` bytes that begins at `request["at"]`.
+
+    Return False if the file shrank meanwhile. The connection is then closed, so that the client is not left waiting.
+    """
     begin = int(request["at"])
     wanted = int(request["bytes"])
     with path.open("rb", buffering=0) as file:

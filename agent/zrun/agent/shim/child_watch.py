@@ -144,6 +144,7 @@ class ChildWatch:
     def reap(self) -> None:
         """Reap the shim's children, including adopted orphans."""
         while True:
+            # WNOWAIT leaves the zombie in place, so that the callback can still read it in /proc.
             try:
                 ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if ended is None:
@@ -172,7 +173,7 @@ class ChildWatch:
         if expecting is None:
             return
 
-        unknown: list[procfs.ProcessStat] = []
+        exited_children: list[procfs.ProcessStat] = []
         for pid in procfs.children(expecting.parent):
             stat = procfs.read_stat(pid)
             if pid in self._watched or stat is None:
@@ -181,11 +182,14 @@ class ChildWatch:
             if text.isdigit():
                 self._found_rank(stat.proc, int(text))
             elif not stat.alive:
-                unknown.append(stat)
+                exited_children.append(stat)
 
         missing = sorted(set(range(expecting.first, expecting.first + expecting.count)) - expecting.known)
-        if unknown and len(unknown) == len(missing):
-            for stat, rank in zip(sorted(unknown, key=lambda child: (child.started, child.pid)), missing, strict=True):
+        # A zombie has no environment. Start order tells the ranks only if all the missing ones are zombies.
+        if exited_children and len(exited_children) == len(missing):
+            for stat, rank in zip(
+                sorted(exited_children, key=lambda child: (child.started, child.pid)), missing, strict=True
+            ):
                 self._found_rank(stat.proc, rank)
         if len(expecting.known) == expecting.count or procfs.read_stat(expecting.parent) is None:
             self._expecting = None
@@ -205,6 +209,7 @@ class ChildWatch:
             if watched.pidfd is not None and watched.pidfd not in fds:
                 continue
             stat = procfs.read_stat(watched.proc.pid)
+            # The process has been reaped already, so its status is lost.
             if stat is None or stat.started != watched.proc.started:
                 self._ended(watched, None)
             elif not stat.alive and stat.ppid != os.getpid():
@@ -240,6 +245,7 @@ def kill(procs: Collection[Proc]) -> None:
 
 
 def _runs_worker(pid: int) -> bool:
+    """Return whether the process is a Python rank under zrun.worker, and not a shell script or another program."""
     try:
         return b"\0zrun.worker" in (procfs.PROC / str(pid) / "cmdline").read_bytes()
     except OSError:

@@ -64,6 +64,7 @@ class Leftovers:
         self._ours: dict[Key, str] = {}
         """The claimed resources, each with its kind: SEGMENT or FOLDER."""
         self._before: set[Key | None] = set()
+        """The files that existed at the last baseline, which `scan` never claims."""
         self._examined: dict[Key, int] = {}
         """How many scans have met each unclaimed path. Its owner is sought at the 1st, 2nd, 4th, 8th and so on."""
 
@@ -82,12 +83,15 @@ class Leftovers:
         for note in notes:
             path = self._shm / note.name
             key = _key(path)
-            segment = path.parent == self._shm
-            if key is not None and key.inode == note.inode and (segment or SOCKET_DIRS.fullmatch(path.name)):
-                self._ours[key] = SEGMENT if segment else FOLDER
+            is_segment = path.parent == self._shm
+            if key is not None and key.inode == note.inode and (is_segment or SOCKET_DIRS.fullmatch(path.name)):
+                self._ours[key] = SEGMENT if is_segment else FOLDER
 
     def scan(self, procs: Collection[Proc], *, closely: bool = False) -> None:
-        """Claim the resources that the live `procs` are using. Cheap if nothing is unclaimed."""
+        """Claim the resources that the live `procs` are using.
+
+        This is cheap if nothing is unclaimed. With `closely`, every unclaimed path is checked, even if it is not due.
+        """
         unclaimed = {
             key.file_id: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
         }
@@ -114,14 +118,14 @@ class Leftovers:
         claimed = {key: kind for key, kind in self._ours.items() if self._is_removable(key)}
         in_use = kernel_tables.find_in_use((key.file_id for key in claimed), self._waiting) if claimed else set()
 
-        gone: list[str] = []
-        left: list[str] = []
+        removed: list[str] = []
+        unremovable: list[str] = []
         for key, kind in claimed.items():
             if key.file_id not in in_use:
-                _remove(Path(key.path), kind, gone, left)
+                _remove(Path(key.path), kind, removed, unremovable)
         self._ours = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
-        gone += self._sweep_system_v()
-        return gone, left
+        removed += self._sweep_system_v()
+        return removed, unremovable
 
     def _unclaimed(self, path: Path, *, closely: bool) -> Key | None:
         """Return the key of an unclaimed path that is due for a check. Backs off exponentially unless `closely`."""
@@ -144,6 +148,7 @@ class Leftovers:
         if started is None or at < procfs.unix_start(started) - CLOCKS_S:
             return False
         current = procfs.read_stat(pid)
+        # If another process has the pid now, the time must lie before that process's start.
         return current is None or current.started == started or at < procfs.unix_start(current.started) - CLOCKS_S
 
     def _is_removable(self, key: Key) -> bool:
@@ -173,7 +178,8 @@ def _key(path: Path) -> Key | None:
     return Key(str(path), status.st_dev, status.st_ino) if plain and status.st_uid == os.geteuid() else None
 
 
-def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
+def _remove(path: Path, kind: str, removed: list[str], unremovable: list[str]) -> None:
+    """Remove a resource, and append its description to `removed` or to `unremovable`."""
     size = 0
     with contextlib.suppress(OSError):  # its owner may have removed it during the search for its users
         size = path.lstat().st_size
@@ -186,6 +192,6 @@ def _remove(path: Path, kind: str, gone: list[str], left: list[str]) -> None:
         description = f"{kind} {path} ({format_size(size)})"
 
     if path.exists():
-        left.append(f"{description} cannot be removed")
+        unremovable.append(f"{description} cannot be removed")
     else:
-        gone.append(description)
+        removed.append(description)

@@ -30,6 +30,7 @@ SHIM_TIMEOUT_S: Final = MAX_PAUSE_S
 """A shim that is silent for this long, not counting the agent's own stalls, is killed and replaced."""
 WATCH_S: Final = 0.25
 HANG_UP_S: Final = 2.0
+"""How long a killed shim's socket may take to close."""
 
 
 class ShimProcess(Protocol):
@@ -135,6 +136,7 @@ class ShimClient:
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
         self._leased = False
+        """Whether the shim has been given a lease, and so must be told when that ends."""
         self._lease_s = MAX_PAUSE_S
         self.spawned = 0
         """The id of the latest spawn. Messages about earlier ones are stale."""
@@ -170,6 +172,7 @@ class ShimClient:
     def spawn(
         self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path, ranks: tuple[int, int] | None
     ) -> None:
+        """Start a process. With `ranks`, given as (first, count), the shim watches its children as ranks."""
         self.spawned += 1
         request = _spawn_request(name, self.spawned, argv, env, cwd, log)
         if ranks is not None:
@@ -191,6 +194,7 @@ class ShimClient:
         self._send({"do": "activate", "id": self.spawned, "ranks": configs, "host": host, "port": port, "first": first})
 
     def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
+        """Have the shim create the ranks' output channels in `folder`. Call it before the ranks start."""
         self._send({"do": "relay", "folder": str(folder), "attempt": attempt, "ranks": list(ranks)})
 
     def admit(self, folder: Path, attempt: int, rank: int, pid: int, *, runs_script: bool) -> None:
@@ -226,6 +230,7 @@ class ShimClient:
     def lease(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives."""
         self._lease_s = lease_s
+        # With "outlive", a shim that has killed the ranks of a stalled agent stays, and keeps their snapshots.
         self._send({"do": "lease", "lease_s": lease_s, "outlive": True})
 
     def share_lease(self, state: LeaseState | None) -> None:

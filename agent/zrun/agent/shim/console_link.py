@@ -31,6 +31,7 @@ class ConsoleLink:
         self.streams: list[int] = []
         """The user's own stdin, stdout and stderr."""
         self._channels: list[list[str]] = []
+        """For each local rank, the names of its channels for stdout and stderr."""
         self._unsent = bytearray()
         self._paused = False
 
@@ -90,6 +91,7 @@ class ConsoleLink:
             with contextlib.suppress(BlockingIOError):
                 if not (requests := self.socket.recv(4096)):
                     raise ConnectionResetError
+                # Only the console's latest request counts.
                 self._paused = requests.endswith(console.PAUSE)
         except OSError:
             self._disconnect()

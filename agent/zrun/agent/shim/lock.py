@@ -36,6 +36,7 @@ class Inventory:
     since: float = 0.0
     """Unix time of the last clean start. Older files cannot be leftovers."""
     boots: list[str] = field(default_factory=list)
+    """The boot ids of the agents whose processes may remain. Each names a start of an agent, not of the kernel."""
     cgroups: list[str] = field(default_factory=list)
     unmarked: list[tuple[int, int]] = field(default_factory=list)
     """(pid, start time) of processes that cannot be found by marker or ancestry after their shim dies."""
@@ -88,6 +89,7 @@ class ShimLock:
         inventory.boots = inventory.boots[-MAX_BOOTS:]
         text = json.dumps(asdict(inventory)).encode()
         with contextlib.suppress(OSError):
+            # A thread does the write, so that stalled storage cannot block the shim.
             self._storage.post(lambda: self._store(text))
 
     def _store(self, text: bytes) -> None:
@@ -133,7 +135,10 @@ class LockWaiter:
         self._stopped_since: float | None = None
 
     def poll(self, now: float) -> str:
-        """Kill the holder if it is stopped. Return its description when a status message is due."""
+        """Kill the holder once it has been stopped for STOPPED_S.
+
+        Return the holder's description if a status message is due, and otherwise "".
+        """
         holder = self._lock.read().shim
         stat = procfs.read_stat(holder.pid)
         stopped = stat is not None and stat.started == holder.started and stat.state in "Tt"

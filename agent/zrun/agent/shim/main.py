@@ -124,6 +124,7 @@ class Shim:
         self._memory = MemoryFiles()
 
         self._buffer = b""
+        """The start of a request whose line has not arrived in full."""
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = self._scanned_at = 0.0
         self._keepalive_sent_at = time.monotonic()
@@ -133,6 +134,7 @@ class Shim:
         self._agent_gone = ""
         """Why the agent counts as gone, or "" while it does not."""
         self._stalled_s = 0.0
+        """How long the agent was unresponsive, if that is why it counts as gone."""
         self._outlive = False
         """Whether to stay, with the snapshots, after killing the ranks of a stalled agent."""
         self._expired = False
@@ -157,8 +159,9 @@ class Shim:
 
         try:
             self._standbys = Standbys(self._selector, self._send, process_tree)
-            swept = process_tree.kill_all(self._watch)
-            self._send({"said": "ready", "means": process_tree.begin(grouped=grouped), **swept})
+            cleanup = process_tree.kill_all(self._watch)
+            # `begin` starts to track this shim's processes, and returns how it does that, such as "cgroup".
+            self._send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
             while not self._over:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
@@ -216,6 +219,7 @@ class Shim:
                 self._agent_gone = self._agent_gone or "the agent is still unresponsive"
             return
 
+        # `exceeded_s` is the length of whichever lease has run out, or 0 while both hold.
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
         if self._clock.time >= self._last_message_at + self._lease_s:
             exceeded_s = self._lease_s
@@ -253,6 +257,7 @@ class Shim:
             return
         self._scanned_at = self._clock.time
         self._process_tree.scan()
+        # A process that had survived SIGKILL has exited at last, so its resources can be removed now.
         if self._process_tree.stuck and self._process_tree.freed():
             self._send({"said": "freed", **self._kill_all()})
 
@@ -315,6 +320,7 @@ class Shim:
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
                 assert self._process_tree is not None
+                # Strays are processes that the ranks have left running. They get a few seconds to end by themselves.
                 strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
                 self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
 
@@ -389,6 +395,7 @@ class Shim:
         self._send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
 
     def _uses_temp(self, request: Command) -> None:
+        """Have the command's TMPDIR searched for leftovers too."""
         if self._process_tree is not None and (temp := request["env"].get("TMPDIR")):
             self._process_tree.uses_temp(temp)
 
@@ -404,10 +411,11 @@ class Shim:
     def _kill_all(self) -> CleanupResult:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
         assert self._process_tree is not None
-        swept = self._process_tree.kill_all(self._watch)
+        cleanup = self._process_tree.kill_all(self._watch)
         self._output.close_streams()
+        # No message was read during the kill, so that time must not count as the agent's silence.
         self._last_message_at = self._clock.time
-        return swept
+        return cleanup
 
     def _reaped(self, pid: int) -> None:
         if self._process_tree is not None:
@@ -453,6 +461,7 @@ def main() -> int:
     parser.add_argument("--shm", default="/dev/shm")  # noqa: S108 - the standard shared memory mount
     options = parser.parse_args()
 
+    # Orphans of the job then become children of the shim and not of init, so they can still be found.
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
         signal.signal(number, lambda *_: None)  # not SIG_IGN: that would be inherited by torchrun and the ranks

@@ -47,14 +47,17 @@ class StandbyRequest(Command):
 
 
 class ActivateRequest(TypedDict):
-    """Turn standbys into ranks; see `ShimClient.activate`."""
+    """Turn standbys into ranks."""
 
     do: Literal["activate"]
     id: int
     ranks: dict[str, str]
+    """For each rank's number, its environment and arguments as JSON."""
     host: str
     port: int
+    """The lowest rank hosts the rendezvous store at `host` and this port. With 0, no rank of this node does."""
     first: int
+    """The offset to add to the ranks of standbys that were numbered from 0."""
 
 
 class SnapshotFilesRequest(TypedDict):
@@ -119,7 +122,7 @@ class Endpoint(TypedDict):
 class LeaseState(TypedDict):
     lease_s: float
     began: float
-    """Monotonic time."""
+    """The monotonic time at which the lease began."""
     endpoint: Endpoint
 
 
@@ -222,6 +225,7 @@ class RankFound(TypedDict):
     rank: int
     pid: int
     started: int
+    """The process's start time, which tells it from a later process with the same pid."""
 
 
 class ExitStatus(TypedDict):

@@ -42,13 +42,14 @@ class _Stream:
     def __init__(self, folder: Path, source: Source, terminal: int | None) -> None:
         self.source = source
         self._terminal = terminal
+        """The descriptor of the user's terminal, whose size this stream follows. It is None for a pipe."""
         self._size = b""
         self._slot: int | None = None
         """The file in which the rank leaves a step marker instead of writing it to the pipe."""
         self._marker = b""
-        """The last one that was taken from it."""
+        """The last marker that was taken from the slot."""
         self.lost_bytes = 0
-        """Output that the spool has not taken since it last took any."""
+        """The bytes that could not be written to the spool since the last successful write."""
         self.error = ""
 
         with contextlib.ExitStack() as stack:
@@ -115,6 +116,7 @@ class _Stream:
         """Read once, and put a new marker from the slot first. The rank leaves the slot alone while output waits."""
         if self._slot is None:
             return os.read(self.outlet, _PIPE_BYTES)
+        # FIONREAD gives the number of unread bytes. The slot is read only while some output waits.
         if fcntl.ioctl(self.outlet, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD:
             return b""
 
@@ -144,6 +146,7 @@ class _Stream:
 
     def close(self) -> None:
         if self.lost_bytes:
+            # With no data, this writes only the note about the lost bytes.
             self._store(memoryview(b""))
         with contextlib.suppress(OSError):
             self._resources.close()
@@ -166,6 +169,7 @@ class OutputRelay:
         self._lock = threading.Lock()
         self._readable = select.epoll()
         self._reported = False
+        """Whether `take_loss` has returned a loss in this attempt."""
         threading.Thread(target=self._run, name="output", daemon=True).start()
 
     def open(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
@@ -190,6 +194,7 @@ class OutputRelay:
             with self._lock:
                 if any(opened.source.rank == rank for opened in self._streams.values()):
                     return
+                # On a job's only node, the local rank equals the rank.
                 for stream, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
                     self._add(folder, Source(attempt, rank, rank, stream), channel)
                 for opened in self._streams.values():
@@ -242,16 +247,16 @@ class OutputRelay:
 
     def _run(self) -> None:
         while True:
-            waiting = select.poll()
+            poller = select.poll()
             with self._lock:
                 if self._link.socket is not None:
                     events = select.POLLIN
                     if self._link.has_unsent:
                         events |= select.POLLOUT
-                    waiting.register(self._link.socket, events)
+                    poller.register(self._link.socket, events)
                 if not self._link.congested:
-                    waiting.register(self._readable, select.POLLIN)
-            waiting.poll(_TICK_S * 1000)
+                    poller.register(self._readable, select.POLLIN)
+            poller.poll(_TICK_S * 1000)
 
             with self._lock:
                 self._link.exchange()

@@ -44,6 +44,7 @@ WITHOUT: Final = "session and mark"
 
 def should_give_up(states: Iterable[str], waited_s: float) -> bool:
     """Whether to give up on processes that are in these states `waited_s` after SIGKILL."""
+    # A process in state R is runnable, and only needs CPU time to die.
     return waited_s >= KILL_LIMIT_S and ("R" not in states or waited_s >= DYING_S)
 
 
@@ -89,6 +90,7 @@ class ProcessTree:
         """The job's cgroup, and those that previous shims have left."""
         self._spared = {os.getpid(), *procfs.ancestors(os.getpid())}
         self._marked: set[Proc] = set()
+        """The processes that are known to have ZRUN_MARK, whose environment need not be read again."""
         self._seen: dict[int, int] = {}
         """Maps each pid to the start time of the latest process that had it. Its files may outlive it."""
         self._leftovers = Leftovers(shm, inventory.since, self._seen, waiting)
@@ -99,6 +101,7 @@ class ProcessTree:
 
     def begin(self, *, grouped: bool) -> str:
         """Start tracking, after the inherited processes are gone. Return the name of the tracking method."""
+        # Remove the cgroups of previous shims, and keep track of those that cannot be removed.
         earlier = [group for group in self._groups if not group.remove()]
         self._cgroup = cgroup.make(f"zrun-{self._job}-{self._boot}") if grouped else None
         self._groups = [self._cgroup, *earlier] if self._cgroup is not None else earlier
@@ -109,6 +112,7 @@ class ProcessTree:
         return WITH_CGROUP if self._cgroup is not None else WITHOUT
 
     def close(self) -> None:
+        """Remove the job's cgroups, and leave those that remain in the inventory for a successor."""
         self._inventory.cgroups = [str(group.folder) for group in self._groups if not group.remove()]
         self._write()
 
@@ -159,6 +163,7 @@ class ProcessTree:
 
     def _find_all(self) -> set[Proc]:
         """Find live processes by every criterion. This scans the whole machine."""
+        # Each pair is a prefix and a suffix of ZRUN_MARK, so that any attempt matches.
         marks = [(f"{self._job}/".encode(), f"/{boot}".encode()) for boot in self._inventory.boots]
         procs = self._members() | set(procfs.find_by_environment(MARK, marks))
         return self._track(procs | set(filter(procfs.is_alive, self._inventory.unmarked_processes)))
@@ -182,6 +187,7 @@ class ProcessTree:
     def _track(self, procs: set[Proc]) -> set[Proc]:
         """Remember the processes, and return those that are not exempt."""
         for proc in procs:
+            # Move the pid to the end, so that the pids that were seen longest ago are dropped first.
             self._seen.pop(proc.pid, None)
             self._seen[proc.pid] = proc.started
         while len(self._seen) > MAX_TRACKED_PIDS:
@@ -258,6 +264,7 @@ class ProcessTree:
         return removed, left + remaining
 
     def _write(self) -> None:
+        """Store the inventory in the lock file, if it has changed."""
         if (text := repr(self._inventory)) != self._written:
             self._written = text
             self._lock.write(self._inventory)

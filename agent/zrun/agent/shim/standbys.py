@@ -60,21 +60,22 @@ class Standbys:
         """Start a standby, with its control socket's descriptor appended to argv. The outcome is reported later."""
         rank = int(request["rank"])
         self._end(rank)
-        ours, theirs = socket.socketpair()
+        shim_end, standby_end = socket.socketpair()
         try:
-            with theirs:
-                argv = [*request["argv"], str(theirs.fileno())]
-                child = Spawned(request | {"argv": argv}, stdin, inherit=(theirs.fileno(),))
+            with standby_end:
+                argv = [*request["argv"], str(standby_end.fileno())]
+                child = Spawned(request | {"argv": argv}, stdin, inherit=(standby_end.fileno(),))
         except OSError as error:
-            ours.close()
+            shim_end.close()
             self._send({"said": "standby-gone", "rank": rank, "left_out": "", "why": str(error)})
             return
 
         stat = procfs.read_stat(child.pid)
+        # A spared process survives the kill at the end of an attempt.
         self._process_tree.spare(child.pid)
-        ours.setblocking(False)
-        self._selector.register(ours, selectors.EVENT_READ)
-        self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), ours, child)
+        shim_end.setblocking(False)
+        self._selector.register(shim_end, selectors.EVENT_READ)
+        self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), shim_end, child)
         self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
 
     def read_status(self, fileobj: object) -> None:
@@ -91,6 +92,7 @@ class Standbys:
             standby.ready = True
             self._send({"said": "standby-ready", "rank": standby.rank, "pid": standby.proc.pid})
         else:  # it has ended, or is about to
+            # `_end` kills the standby, and returns an error if it never started.
             why = str(self._end(standby.rank) or "the process exited")
             left_out = text.removeprefix("leave out ") if text.startswith("leave out ") else ""
             self._send({"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": why})
@@ -124,6 +126,7 @@ class Standbys:
         for rank in sorted(configs):
             proc = self._by_rank[rank].proc
             self._forget(rank)
+            # The process is no longer spared, and so ends with this attempt.
             self._process_tree.take(proc.pid)
             began(rank, proc)
 
@@ -159,6 +162,7 @@ class Standbys:
         return self._forget(rank)
 
     def _forget(self, rank: int) -> OSError | None:
+        """Drop a standby's record and socket without killing it. Return the error of its start, if any."""
         standby = self._by_rank.pop(rank)
         self._selector.unregister(standby.line)
         standby.line.close()

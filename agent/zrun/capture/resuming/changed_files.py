@@ -51,43 +51,57 @@ class _Ahead(NamedTuple):
 
 
 class ChangedFiles:
-    """Listens to one rank's file operations, and records the changes between `begin` and `end`.
+    """Listens to one rank's file operations. Its methods are called in this order:
 
-    A restart calls `protect` before the script runs, `put_back` once the resume is certain, and then `resume`.
+    protect        in a restart, before the script runs: a file is now copied before the set-up changes it
+    set_up_ended   in a restart, at the outermost loop: the copying ends
+    put_back       in a restart, once the resume is certain: the copies return
+    begin          changes are now recorded in the ledger
+    resume         in a restart: operations are now checked, until no file is ahead
+    state_taken    after each state: the next change of every file is recorded again
+    end            the recording and the checks end
     """
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
         self._training = training_of(tracker.rank)
+
+        # For the recording
         self._training_id: str | None = None
         """The id of the training whose changes are being recorded."""
         self._state_step = 0
         self._recorded: set[Path] = set()
+
+        # For the set-up of a restart
+        """The files whose change has been recorded since the latest state."""
         self._earlier: list[dict[str, Any]] = []
         """The ledger's changes from earlier attempts."""
         self._protected: set[Path] = set()
         """The paths that are copied before the set-up changes them."""
         self._attempt = 0
         self._copies: dict[Path, Path] = {}
+
+        # For the checks after a resume
+        """The path of each preserved file's copy, by the original's path."""
         self._ahead: dict[Path, _Ahead] = {}
         self._refuse: Callable[[RefusalError], NoReturn] | None = None
         self._is_exempt: Callable[[str], bool] = lambda _: False
+        """Tells whether `checkpoint.transient` covers a file's name. The loop may read such a file at any time."""
         self._has_warned = False
         tracker.listeners.insert(0, self._on_event)
 
     def _on_event(self, event: FileEvent) -> None:
         if self._ahead:
             self._check(event)
-        for path, kind in event.changes():
+        for path, is_checkpoint in event.changes():
             self._preserve(path)
-            # `kind` is false for an ordinary file. Checkpoints are recorded even beyond the limit.
-            if self._training_id is not None and (kind or len(self._recorded) < _MAX_FILES):
+            if self._training_id is not None and (is_checkpoint or len(self._recorded) < _MAX_FILES):
                 self._record(path)
 
     # Recording
 
-    def begin(self, training: str) -> None:
-        self._training_id = training
+    def begin(self, training_id: str) -> None:
+        self._training_id = training_id
         self.state_taken()
 
     def state_taken(self) -> None:
@@ -108,10 +122,10 @@ class ChangedFiles:
 
     # The set-up of a restart
 
-    def protect(self, training: str, attempt: int) -> None:
+    def protect(self, training_id: str, attempt: int) -> None:
         """Guard the files of a training against the set-up. `attempt` is the last that has trained."""
         changes = (entry for entry in self._tracker.entries if entry["event"] == _CHANGED)
-        self._earlier = [entry for entry in changes if entry["training"] == training]
+        self._earlier = [entry for entry in changes if entry["training"] == training_id]
         self._attempt = attempt
         rank = self._tracker.rank.rank
         logs = [entry for entry in self._tracker.entries if entry["event"] == LOG and entry["rank"] == rank]
@@ -119,6 +133,7 @@ class ChangedFiles:
         self._protected |= {Path(entry["path"]).resolve() for entry in logs}
 
     def _preserve(self, root: Path) -> None:
+        """Copy the protected files at or below `root`, which is about to change."""
         for path in [protected for protected in self._protected if f"{protected}/".startswith(f"{root}/")]:
             for file in kept_files.files_of(path):
                 with suppress(OSError):  # the loop has deleted it, or else the tracker warns
@@ -147,6 +162,8 @@ class ChangedFiles:
     def resume(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
         """Watch the files that are ahead of the state of `step`. Call it after every rank's `put_back`."""
         changes = (entry for entry in self._earlier if entry["at"] is not None)
+        # A change `at` a later step is ahead. A change at `step` itself may have come before or after the state was
+        # taken. It is ahead if the latest state before it, `after`, was already that of `step`.
         later = (entry for entry in changes if entry["at"] > step or entry["after"] >= step)
         for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
             path = Path(entry["path"])
@@ -163,6 +180,7 @@ class ChangedFiles:
         elif event.operation is Operation.LIST and not self._has_warned:
             self._before_listing(event.path)
         elif event.is_removal and self._is_ahead(event.path) and self._ahead[event.path].version is None:
+            # The earlier attempt has deleted the file already, so the loop's deletion would fail.
             event.recreate()
 
     def _is_ahead(self, path: Path) -> bool:
@@ -180,6 +198,7 @@ class ChangedFiles:
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
 
     def _before_listing(self, folder: Path) -> None:
+        # An import lists folders too, which is no concern of the training.
         if any(frames.module_of(frame).startswith("importlib") for frame in frames.callers(sys._getframe())):  # noqa: SLF001 - documented
             return
         for path, ahead in self._ahead.items():

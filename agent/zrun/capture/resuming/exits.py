@@ -39,6 +39,7 @@ def refuse_resume(rank: RankContext, declined: RefusalError) -> NoReturn:
     error: BaseException = CheckpointError(
         f"zrun does not resume the loop: {declined.reason}", code=ErrorCode.LOOP_REFUSED
     )
+    # A job that tolerates no resume risk gets an error from this report, and ends with that error.
     try:
         refusal.report(rank, "zrun does not resume this loop", declined)
     except ResumeRiskError as strict:
@@ -69,6 +70,7 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)
+    # `hooks.refusal` returns an error if zrun has another explanation, such as a resume option that it has added.
     if has_succeeded and not _is_interrupted(rank) and hooks.refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
 
@@ -78,6 +80,7 @@ def _is_interrupted(rank: RankContext) -> bool:
 
 
 def _is_lost_peer(error: BaseException) -> bool:
+    """Return whether an exchange among the ranks has raised the error, as happens when another rank dies."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     module = str(frames[-1].f_globals.get("__name__")) if frames else ""
     in_exchange = module.startswith(

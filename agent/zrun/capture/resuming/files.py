@@ -63,6 +63,7 @@ class PrologueFiles:
         self._tracker = tracker
         self._refuse = refuse
         self._created: set[Path] = set()
+        """The paths that the repeated prologue has created itself, and so may change freely."""
         self._muted: list[tuple[Any, int]] = []
         """Each file, with a copy of its real descriptor."""
         self._thread = threading.get_ident()
@@ -74,11 +75,11 @@ class PrologueFiles:
 
     def end(self) -> None:
         self._tracker.listeners.remove(self._on_event)
-        for buffer, real in self._muted:
+        for buffer, real_descriptor in self._muted:
             if not buffer.closed:
                 buffer.flush()
-                os.dup2(real, buffer.fileno(), inheritable=False)
-            os.close(real)
+                os.dup2(real_descriptor, buffer.fileno(), inheritable=False)
+            os.close(real_descriptor)
         self._muted.clear()
         if written := sorted(str(path) for path in self._created if path.is_file()):
             finding = (
@@ -110,6 +111,7 @@ class PrologueFiles:
             return
         if path.is_file() or (path.is_dir() and any(child not in self._created for child in path.iterdir())):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))
+        # Kind.STATE marks a checkpoint. Even under a new name, it would hold the wrong weights.
         if kind is Kind.STATE:
             self._refuse(RefusalError(f"the start of the epoch runs again, and would save later weights as {path}"))
         self._created.add(path)

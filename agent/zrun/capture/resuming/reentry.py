@@ -121,8 +121,10 @@ class Reentry:
         self._frame_ids: list[int] = []
         """The id of the frame of each level that has been entered."""
         self._level = 0
+        """The level of the loop that is skipping now, or is the next to be entered."""
 
         self._saved: Mapping[str, Any] = {}
+        """The values stored with the chosen state, such as its "step" and "position"."""
         self._facts: Facts | None = None
         """None until the state has been loaded, like `_components` and `_loaded`."""
         self._components: LoopComponents | None = None
@@ -131,6 +133,7 @@ class Reentry:
         self._generators: dict[str, Any] = {}
         """The states of the global random generators, as they were loaded."""
         self._edited: list[str] = []
+        """The script's files that have been edited since the save."""
         self._has_restored_variables = False
         self._has_own_checkpoint = False
 
@@ -147,6 +150,7 @@ class Reentry:
         """The step loop's header reads from a pass that the set-up has begun."""
 
         self._differences: dict[Part, str] = {}
+        """Why the resume is not exact, for each part of the state that differs."""
         self._risks_at_load = 0
         """How many resume risks the rank had reported when the state was loaded."""
 
@@ -181,6 +185,7 @@ class Reentry:
         self._skipped = 0
         if self._facts is None:
             self._load(frame, is_last_chance=level > 0 or self._is_innermost)
+        # An outermost `for` header must see the set-up's values, so there `over` restores the variables after it.
         if level > 0 or isinstance(self._nest.levels[level].loop, ast.While):
             self._restore_variables(frame)
 
@@ -209,6 +214,7 @@ class Reentry:
         """Return whether the loop is to skip this pass. At the saved pass, go on to the next level."""
         if not self._is_current(level, frame):
             return False
+        # The header has produced its item, so the trace that `_trace` began is over.
         if self._feeders is not None:
             sys.settrace(None)
         if isinstance(self._nest.levels[level].loop, ast.For) and not self._is_saved_pass(frame):
@@ -237,7 +243,7 @@ class Reentry:
 
     def _choose(self) -> bool:
         """End the set-up, and choose the state to resume from. Return whether there is one."""
-        self._host.on_all_ranks(True)  # no rank's set-up may see an output folder return
+        self._host.on_all_ranks(True)  # a barrier: the next call moves earlier output back, which no set-up may see
         self._host.tracker.set_up_passed()
         self._host.files.set_up_ended()
         self._passes_of_set_up = self._host.passes.under_way()
@@ -253,6 +259,7 @@ class Reentry:
         own = self._nest.own
         scopes = self._nest.scopes(frame, only_live=False)
         routes = [*self._plan.models, *self._plan.optimizers]
+        # A route is the way from a variable to a model or optimizer, such as ["main", "trainer", "model"].
         objects = [follow(own, scopes, route) for route in routes]
         lacking = [route for route, target in zip(routes, objects, strict=True) if target is MISSING or target is None]
         if lacking and is_last_chance:
@@ -300,6 +307,7 @@ class Reentry:
         return range(integers[0], iterable.stop) if is_later else iterable
 
     def _trace(self, frame: FrameType) -> None:
+        """Collect the feeders while the step loop's header produces its next item. `skips` ends the trace."""
         if sys.gettrace() is not None:
             raise RefusalError("a debugger or another trace function is active", lasting=False)
         self._feeders = trace_feeders(frame)
@@ -342,6 +350,7 @@ class Reentry:
         saved_integers, saved_digest = self._mark()
         facts = self._facts if self._is_innermost else None
         feeding = [] if facts is None else facts.feeding
+        # The counters are the integer variables of the feeders' generators, as (position, numbers) for each.
         counters = [] if facts is None else facts.counters
         counters_agree = self._feeders is None or self._feeders.counters() == counters
         is_in_place = all(loop_pass.is_in_place for loop_pass in self._feeding)
@@ -412,6 +421,7 @@ class Reentry:
         Raises RefusalError if the outermost header uses such a setting, because it has been evaluated already.
         """
         assert self._facts is not None
+        # The loops assign the `late` variables themselves, so those are no settings.
         late = {f"{scope.name}.{name}" for scope in self._nest.scopes(frame, only_live=False) for name in scope.late}
         paths = [path for holder, path in overridden if _is_setting(holder, path) and path not in late]
 
@@ -419,6 +429,7 @@ class Reentry:
         if (header := self._nest.headers.get(0)) is not None:
             read_checkpoint = self._facts.read_checkpoint or self._has_own_checkpoint
             for path in [*paths, *(self.changed if read_checkpoint else ())]:
+                # The last part of the path: "epochs" for `main.config[epochs]`.
                 name = path.replace("[", ".").rstrip("]").rpartition(".")[2]
                 if name in header.variables or name in header.attributes:
                     place = self._nest.levels[0].place
@@ -448,6 +459,7 @@ class Reentry:
         assert restorer is not None
         self._check_layers(restorer)
 
+        # The loaders that were between two passes, each named by the index of its node in the graph.
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         host.passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
@@ -468,6 +480,7 @@ class Reentry:
         generators = self._generators
         self._forget()
         host.resumed(frame, feeders, is_exact=is_exact)
+        # Once more, so that nothing above can have used up the script's random numbers.
         rng.apply(generators)
 
     def _check_layers(self, restorer: GraphRestorer) -> None:
@@ -519,6 +532,7 @@ class Reentry:
         return self._state.history.clocks.clock_of(value, object, name) is not None
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
+        """Return an iterator that continues the saved pass `number`. A pass is restored only once."""
         loop_pass = None if iterator is MISSING else passes.pass_of(iterator)
         if loop_pass is not None and loop_pass.restored == number:
             return iterator

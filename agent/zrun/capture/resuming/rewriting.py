@@ -59,10 +59,11 @@ class _Editor(ast.NodeTransformer):
             return loop
 
         template = ast.parse(_TEMPLATE.format(hooks=HOOKS, level=self._levels[loop.lineno]))
+        # The added code takes the position of the loop's header, so tracebacks show the script's own line.
         for node in ast.walk(template):
             ast.copy_location(node, syntax.header_of(loop))
-        guard, over, awaits, skip, leave = template.body
-        assert isinstance(guard, ast.Try)
+        try_block, over, awaits, skip, leave = template.body
+        assert isinstance(try_block, ast.Try)
         assert isinstance(over, ast.Expr)
         assert isinstance(over.value, ast.Call)
 
@@ -78,8 +79,8 @@ class _Editor(ast.NodeTransformer):
         loop.body.insert(0, skip)
         if loop.orelse:
             loop.orelse.insert(0, ast.copy_location(leave, loop.orelse[0]))
-        guard.body.append(loop)
-        return guard
+        try_block.body.append(loop)
+        return try_block
 
 
 def rewrite(source: SourceFile, levels: Mapping[int, int]) -> CodeType:
@@ -93,6 +94,7 @@ def rewrite(source: SourceFile, levels: Mapping[int, int]) -> CodeType:
 def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
     """Give the functions of a module that has been imported their edited code."""
     edited = {(code.co_name, code.co_firstlineno): code for code in nested_code(rewrite(source, levels))}
+    # Other modules may hold these functions already, so each function object is changed in place.
     for function in gc.get_objects():
         if type(function) is not FunctionType or function.__code__.co_filename != source.file:
             continue

@@ -48,11 +48,13 @@ class _ComponentSearch(Walker):
         for scope in scopes:
             names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
             for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
+                # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
                 if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
                     root, *rest = [entry, *entry.holders()][::-1]
                     yield [scope.name, names[root.path], *(_step_of(link.key) for link in rest)], entry.value
 
     def items(self, _entry: Found) -> None:
+        # Give the Walker no items, because `members` lists them too, under their positions.
         return None
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:
@@ -67,6 +69,7 @@ class _ComponentSearch(Walker):
 
 
 def _step_of(key: str) -> str | int:
+    """Return one step of a route: an item's position, or an attribute's name."""
     return int(key) if key.isdigit() else key
 
 
@@ -80,25 +83,25 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
         for route, candidate in candidates
         if isinstance(candidate, Optimizer) and "param_groups" in vars(candidate)
     ]
-    nested = {
+    wrapped_optimizer_ids = {
         id(inner)
         for _, optimizer in optimizers
         for inner in with_nested({"": optimizer}).values()
         if inner is not optimizer
     }
-    trained = {id(parameter) for _, optimizer in optimizers for parameter in tensors_in(optimizer.param_groups)}
+    trained_ids = {id(parameter) for _, optimizer in optimizers for parameter in tensors_in(optimizer.param_groups)}
 
     # A module that only the loops' variables reach may be replaced, so it is left to the graph unless it is trained.
-    lasting = {id(candidate) for _, candidate in early}
+    early_ids = {id(candidate) for _, candidate in early}
     modules = [
         (route, module)
         for route, module in candidates
         if isinstance(module, nn.Module)
-        and any(id(module) in lasting or id(part) in trained for part in module.parameters())
+        and any(id(module) in early_ids or id(part) in trained_ids for part in module.parameters())
     ]
     inner = {id(child) for _, module in modules for child in module.children()}
     models = [route for route, module in modules if id(module) not in inner]
-    return models, [route for route, optimizer in optimizers if id(optimizer) not in nested]
+    return models, [route for route, optimizer in optimizers if id(optimizer) not in wrapped_optimizer_ids]
 
 
 def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
@@ -155,6 +158,7 @@ class LoopComponents(TrainState):
     def held(self) -> dict[str, Any]:
         """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
         objects: dict[str, Any] = {}
+        # `_named` indexes each model's modules and tensors anew, and returns those indexes.
         for component, index in self._named().items():
             for name, module in (index.modules | index.wrappers).items():
                 objects[f"module {component}/{name}"] = module
@@ -187,11 +191,13 @@ class LoopComponents(TrainState):
 
     def remember(self) -> Loaded:
         """Return what `undo_prologue` needs. Call it after a restore, and before the prologue."""
+        # Called for its effect: it reshards the models, and indexes their tensors anew.
         self._named()
         return Loaded(self._checksums(), {name: buffer.detach().clone() for name, buffer in self._buffers().items()})
 
     def undo_prologue(self, loaded: Loaded) -> None:
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
+        # The prologue may have unsharded or replaced tensors, so index them anew.
         self._named()
         now = self._checksums()
         buffers = self._buffers()

@@ -48,13 +48,14 @@ class Facts:
     counters: list[Any]
     """How far the generators in the step loop's header have come. See `Feeders.counters`."""
     feeding: list[int]
-    """The passes from which the step loop's header reads."""
+    """The indexes in "passes" of the passes from which the step loop's header reads."""
     changed: list[str]
     """The paths of the small values that training has changed."""
     changed_large: list[str]
     """The paths of the large values that training has changed."""
     surroundings: dict[str, Any]
     logs: dict[str, int]
+    """The size of each of the script's logs, by path."""
     sources: dict[str, int]
     """A digest of each of the script's files."""
     read_checkpoint: bool
@@ -102,6 +103,7 @@ class LoopState:
         self.read_checkpoint = False
         self.refusal: RefusalError | None = None
         self.loaded: dict[str, Any] | None = None
+        """The state that a restore has read. The Reentry applies it to the script."""
         self.marks: list[Mark] = []
 
         self._nest = nest
@@ -109,6 +111,7 @@ class LoopState:
         self._passes = followed
         self._logs = logs
         self._inherited = inherited
+        """The environment variables with which the script was started."""
 
         self._place: tuple[FrameType, Feeders] | None = None
         self._taken: dict[str, Any] | None = None
@@ -179,6 +182,7 @@ class LoopState:
         self._check_reached(survey, held)
         self._libraries.check(survey.values)
 
+        # The header's passes come first. The node of a loader's iterator gets the index of its pass as its content.
         under_way = list(feeding)
         for node, iterator in survey.passes:
             loop_pass = passes.pass_of(iterator)
@@ -223,7 +227,7 @@ class LoopState:
         it. Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
         only the outer loops can assign. `now` has a fingerprint of each value that a header names.
         """
-        marks, before = self._previous
+        previous_marks, before = self._previous
         self._previous = self.marks, now
         changed = [place for place, fingerprint in now.items() if before and before.get(place) != fingerprint]
 
@@ -237,9 +241,11 @@ class LoopState:
             if models:
                 raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
             # The outer loops explain a change only if one of them has moved on since the previous survey.
-            is_same_run = marks[:number] == self.marks[:number]
+            is_same_run = previous_marks[:number] == self.marks[:number]
             for place in changed:
                 is_named = place.name in (header.variables if place.is_variable else header.attributes)
+                # `is_late`: the training loops assign the variable. `shared`: some function declares it global or
+                # nonlocal, and so might assign it from the inner loop.
                 is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_run
                 if is_named and not is_of_outer_loop:
                     raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")

@@ -124,14 +124,16 @@ def newest_entry(entries: Sequence[Entry]) -> Entry | None:
       attempt gave up passing that checkpoint to the script (OPTION_GIVEN_UP).
     """
     relevant = [entry for entry in entries if entry["event"] in {PLANNED, REFUSED}]
-    if given_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
+    if attempts_giving_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
         # The state was refused only in favour of the script's save, which did not load.
-        gave_way = [
+        attempts_giving_way = [
             entry["attempt"]
             for entry in entries
-            if entry["event"] == STATE_GAVE_WAY and entry["attempt"] < given_up[-1]
+            if entry["event"] == STATE_GAVE_WAY and entry["attempt"] < attempts_giving_up[-1]
         ]
-        relevant = [entry for entry in relevant if entry["event"] == PLANNED or entry["attempt"] not in gave_way[-1:]]
+        relevant = [
+            entry for entry in relevant if entry["event"] == PLANNED or entry["attempt"] not in attempts_giving_way[-1:]
+        ]
 
     lasting = (entry for entry in relevant if entry.get("lasting"))
     # Within one attempt, a plan follows a refusal of the earlier states.
@@ -140,6 +142,7 @@ def newest_entry(entries: Sequence[Entry]) -> Entry | None:
 
 
 def _find(file: str, line: int, name: str) -> tuple[syntax.SourceFile, ast.stmt]:
+    """Find a statement by its name in today's source. `line` only words the RefusalError if it was edited."""
     source = syntax.source_of(file) if Path(file).exists() else None
     statement = None if source is None else source.find(name)
     if source is None or statement is None:

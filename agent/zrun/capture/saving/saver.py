@@ -74,6 +74,7 @@ class LoopSaver(Saver, DiskPolicy):
 
         self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
         self._seen_saves = 0
+        """How many saves the script had finished at the last look."""
         self._follows_save = False
         """The script has saved, and the next safe point gets a snapshot, so that a restart need not use that save."""
         self._awaits_save_until = 0.0
@@ -87,15 +88,18 @@ class LoopSaver(Saver, DiskPolicy):
         sequence.cache.training_begins(components, sequence.settings.keep_last)
         self._saver.start_snapshots(None)
         self._saver.policy = self
+        # The series now belongs to this loop, so no other training may resume from it or save into it.
         sequence.newest = None
         sequence.use = Use.TAKEN
 
+        # Each snapshot digests the script's large data. Wait until the time budget covers the slowest rank's cost.
         (cost_s,) = self._ranks.largest([self._state.history.large.cost_s])
         wait_s = cadence.time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._snapshot_delay = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
 
         self._training.add_saver(self, first=True)
+        # zrun now sees a SIGTERM before the script's own handler does.
         sigterm.hold_handler(self._rank)
 
     def is_due(self) -> bool:
@@ -109,11 +113,12 @@ class LoopSaver(Saver, DiskPolicy):
         if self._snapshot_delay is not None and self._snapshot_delay.due(step):
             self._snapshot_delay = None
 
+        # This timer only paces the looks at the script's saves, and `saved()` starts its next interval.
         if self._look_for_saves.due(step):
             self._look_for_saves.saved()
-            count = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
-            self._follows_save |= count > self._seen_saves and self._snapshot_delay is None
-            self._seen_saves = count
+            script_saves = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
+            self._follows_save |= script_saves > self._seen_saves and self._snapshot_delay is None
+            self._seen_saves = script_saves
 
         is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._follows_save
         return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
@@ -167,6 +172,7 @@ class LoopSaver(Saver, DiskPolicy):
         self.agree_on_refusal()
         if self._state.was_taken:
             self._note_first_state()
+            # Record the next few steps, so that a resume from this state can compare its own with them.
             self._verifier.record_steps(after_checkpoint=self._precedes_failure())
 
     def _note_first_state(self) -> None:
@@ -195,6 +201,7 @@ class LoopSaver(Saver, DiskPolicy):
         return self._ranks.on_any_rank(own)
 
     def wants_timed_save(self) -> bool:
+        """Return whether the disk has room for a timed checkpoint. Collective."""
         return not self._ranks.on_any_rank(not self._sequence.cache.admits())
 
     def has_room(self) -> bool:
@@ -204,13 +211,13 @@ class LoopSaver(Saver, DiskPolicy):
 
     def _begin_save_for_stop(self) -> bool:
         """Return whether this is the stop's first save, or the one that follows the script's. Collective."""
-        count = self._tracker.finished_saves.count
+        script_saves = self._tracker.finished_saves.count
         # `stop_step` is set only after the stop's first save.
         if self._training.stop_step is None:
-            self._seen_saves = count
+            self._seen_saves = script_saves
             self._awaits_save_until = self._time_of_awaited_save()
             return True
-        if self._ranks.broadcast_from_rank_zero(bool(self._awaits_save_until) and count > self._seen_saves):
+        if self._ranks.broadcast_from_rank_zero(bool(self._awaits_save_until) and script_saves > self._seen_saves):
             self._awaits_save_until = 0.0
             return True
         return False
@@ -223,10 +230,12 @@ class LoopSaver(Saver, DiskPolicy):
         has_sigterm = request is not None and request.signal == signal.SIGTERM
         if not (has_sigterm or self._rank.has_flag(Flag.TERM_SEEN)) or not saves.count or stops.script_handles_stop():
             return 0.0
+        # `last_at` is monotonic, so the first three terms give the Unix time of the script's last save.
         due_at = time.time() + saves.last_at - time.monotonic() + _LATENESS * saves.interval_s + _REPORT_S
         return due_at if due_at <= stops.delay_limit() else 0.0
 
     def delays_stop(self) -> bool:
+        """Return whether training goes on after the stop's first save, for stage 2 or 3."""
         assert self._training.stop_step is not None
         self._verifier.recorder.flush(wait=True)  # the Training may leave in any case
         if self._training.step < self._training.stop_step + repeated_steps.STEPS:

@@ -56,12 +56,14 @@ def find_nest(
 
     reading = ((frame, loop) for frame, loop in loops if reads_loader(frame.f_code, syntax.header_lines(loop)))
     step_frame, step_loop = next(reading, loops[-1])
+    # The package that has the step loop counts as the script's own code. `stack` has only the frames of such code.
     own = OwnCode(frames.module_of(step_frame).partition(".")[0])
     stack = own.frames(step_frame)
 
     levels = []
     for frame, loop in loops[: loops.index((step_frame, step_loop)) + 1]:
         source = syntax.source_of(frame.f_code.co_filename)
+        # A library's loop around the whole nest is ignored. A library's loop inside the nest is refused.
         if frame in stack:
             levels.append(Level(stack.index(frame), frames.module_of(frame), source, loop))
         elif levels:
@@ -118,11 +120,13 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     assigned = syntax.stored_names(loop.body)
     targets = syntax.stored_names([loop.target])
     is_outer = number + 1 < len(nest.levels)
+    # A restart recognizes the saved iteration by the loop's variables, so they must keep the header's values.
     if is_outer and (reused := targets & assigned):
         return f"assigns its own variable {min(reused)} again"
 
     stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
     changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
+    # A restart evaluates an inner header with the saved variables, as in `for i in range(n): n -= 1`.
     if number > 0 and changed:
         return f"changes {min(changed)}, on which its header depends"
 

@@ -113,14 +113,15 @@ def is_generator_frame(frame: FrameType) -> bool:
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
-    """Return all variables of a frame, without Python's own."""
+    """Return the variables of a frame, except those with names such as `__file__`."""
     return {name: value for name, value in _exchange(frame, {}).items() if not is_special(name)}
 
 
 def live_variables_of(frame: FrameType, top_of: syntax.Loop | None = None) -> dict[str, Any]:
-    """Return the variables that the frame may still read. See `liveness.live_at`."""
+    """Return the variables that the frame may still read, from its current line or the top of the loop `top_of`."""
     line = frame.f_lineno if top_of is None else top_of.lineno
     live = liveness.live_at(frame.f_code, frame.f_code.co_filename, line, top_of)
+    # `live` is None if the source does not tell, and then all variables count.
     return {name: value for name, value in variables_of(frame).items() if live is None or name in live}
 
 

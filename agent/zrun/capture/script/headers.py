@@ -70,6 +70,7 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
     variables = {node.id for node in nodes if isinstance(node, ast.Name)}
     calls = {name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
 
+    # Find the generators that stay suspended while the loop runs. In `list(batches())`, none does.
     direct_calls = {
         name_of_call(call) for call in (loop.iter, *getattr(loop.iter, "args", ())) if isinstance(call, ast.Call)
     }
@@ -130,15 +131,18 @@ def _shuffles(function: ast.FunctionDef) -> bool:
         return False
     simple = (statement for statement in function.body if isinstance(statement, (ast.Assign, ast.Expr)))
     calls = (node for statement in simple for node in ast.walk(statement) if isinstance(node, ast.Call))
+    # A keyword may name another source of random numbers, as in `torch.randperm(n, generator=g)`.
     return any(_GLOBAL_SHUFFLE.fullmatch(ast.unparse(call.func)) and not call.keywords for call in calls)
 
 
 def _used_by(call: ast.Call) -> set[str]:
+    """Return the names that a call uses: `model.sample(count)` uses "model", "sample" and "count"."""
     parts = [call.func, getattr(call.func, "value", None), *call.args, *(keyword.value for keyword in call.keywords)]
     return {getattr(part, "id", "") or getattr(part, "attr", "") for part in parts} - {"self"}
 
 
 def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:
+    """Yield the script's functions and methods that have one of these names."""
     for file, text in texts.items():
         if any(f"def {name}(" in text for name in names):
             functions = (node for node in ast.walk(syntax.source_of(file).tree) if isinstance(node, ast.FunctionDef))
@@ -195,7 +199,7 @@ def layers_of(iterable: Any) -> list[Any]:
 
 
 def is_counted(layers: list[Any]) -> bool:
-    """Whether each item contains a number that no other has."""
+    """Return whether each item carries a unique number, as under `range` or `enumerate`. A `map` may drop it."""
     for layer in layers:
         if type(layer) is map:
             return False
@@ -214,6 +218,7 @@ def keeps_state(layer: Any, *, is_saved: bool) -> bool:
         return False
     if kind is GeneratorType:
         return not is_saved and not layer.__qualname__.startswith("tqdm") and _carries_variables(layer.gi_code)
+    # An iterator that is written in Python keeps its position in its attributes.
     if hasattr(getattr(kind, "__next__", None), "__code__"):
         return not is_saved
     code = getattr(getattr(kind, "__iter__", None), "__code__", None)
@@ -229,10 +234,10 @@ def _carries_variables(code: CodeType) -> bool:
     if not isinstance(function, ast.FunctionDef):
         return code.co_name != "<genexpr>"
 
-    later = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
-    nodes = [node for statement in later for node in ast.walk(statement)]
+    from_first_yield = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
+    nodes = [node for statement in from_first_yield for node in ast.walk(statement)]
     counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
-    computed = syntax.stored_names(later) - counters
+    computed = syntax.stored_names(from_first_yield) - counters
     for node in nodes:
         if isinstance(node, (ast.Yield, ast.YieldFrom)):
             live = liveness.live_at(code, code.co_filename, node.lineno)

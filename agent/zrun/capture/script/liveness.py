@@ -40,6 +40,7 @@ class _LivenessFlow:
 
     def _block(self, statements: Sequence[ast.stmt], after: Names, exits: _Exits) -> Names:
         for statement in reversed(statements):
+            # Any statement may raise, so whatever an exception's handler reads is live before it.
             after = self._statement(statement, after, exits) | exits.raised
             self.live[statement] = self.live.get(statement, frozenset()) | after
         return after
@@ -51,6 +52,7 @@ class _LivenessFlow:
             return reads(node.test) | self._block(node.body, after, exits) | self._block(node.orelse, after, exits)
         if isinstance(node, ast.With):
             header = reads(*node.items)
+            # Under `contextlib.suppress`, an exception leads to the code after the block.
             may_swallow = "suppress" in ast.unparse(node.items)  # type: ignore[arg-type]
             inner = replace(exits, raised=exits.raised | after) if may_swallow else exits
             bound = _bound(item.optional_vars for item in node.items)
@@ -90,6 +92,7 @@ class _LivenessFlow:
             at_turn = grown
 
     def _try(self, node: ast.Try, after: Names, exits: _Exits) -> Names:
+        """Work backwards: through `finally`, with and without an exception, then the handlers, `else` and the body."""
         after = self._block(node.finalbody, after, exits)
         exits = replace(exits, raised=self._block(node.finalbody, exits.raised, exits))
         handled = exits.raised
@@ -148,6 +151,7 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
     if top_of is not None:
         current = [top_of.body[0]]
     else:
+        # Leave out a compound statement whose body has begun before this line, because its start has run already.
         covering = syntax.statements_at(scope, line)
         current = [
             statement
@@ -157,12 +161,14 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
         current = current or covering
 
     flow = _flow_of(scope)
+    # A closure may read its variables at any time.
     live = {*code.co_cellvars, *code.co_freevars}
     live.update(*(flow.live[statement] for statement in current))
     live |= reads(*map(syntax.header_of, syntax.loops_at(scope, line)))
     blocks = (statement for statement in syntax.statements_at(scope, line) if isinstance(statement, ast.With))
     managers = [item for block in blocks for item in block.items]
     live |= reads(*(item.context_expr for item in managers)) | _bound(item.optional_vars for item in managers)
+    # At the top level of a module, the variables are globals, which any function may read.
     if scope is source.tree:
         live |= source.globals_of_functions
     return frozenset(live) if current and _REFLECTION.isdisjoint(live) else None

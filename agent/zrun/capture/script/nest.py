@@ -76,7 +76,7 @@ class Nest:
         }
 
     def is_entered_at(self, number: int, stack: list[FrameType]) -> bool:
-        """Whether the script's frames, which end in the loop of that level, have come there by the known calls."""
+        """Return whether `stack` has reached the loop of level `number` through the nest's `calls`."""
         depth = self.levels[number].depth
         return len(stack) == depth + 1 and all(
             frame.f_code.co_filename == source.file and call.lineno <= frame.f_lineno <= syntax.last_line(call)
@@ -86,7 +86,7 @@ class Nest:
     # While the script trains
 
     def bind(self, step_frame: FrameType, on_return: Callable[[], object]) -> None:
-        """Remember the frame that runs the outermost loop, and call `on_return` when that is gone."""
+        """Mark the frame that runs the outermost loop, and call `on_return` when that frame is freed."""
         self._step_code = step_frame.f_code
         marker = _FrameMarker()
         self._marker = weakref.ref(marker)
@@ -102,7 +102,10 @@ class Nest:
         )
 
     def is_in_prologue(self, innermost: FrameType) -> bool:
-        """Whether the stack is inside the outermost loop, but above the step loop or a call that leads to it."""
+        """Return whether the script is at the start of an epoch.
+
+        It is then inside the outermost loop, at a line before the step loop or before a call that leads there.
+        """
         statements = [*(call for _, call in self.calls), self.levels[-1].loop]
         for frame, statement in zip(self.own.frames(innermost), statements, strict=False):
             if not statement.lineno <= frame.f_lineno <= syntax.last_line(statement):
@@ -147,6 +150,7 @@ class Nest:
 
     @functools.cache  # noqa: B019 - a process has one nest
     def _assigned(self, depth: int) -> frozenset[str]:
+        """Return the variables that the nest's loops assign in the frame at this depth."""
         return frozenset(syntax.stored_names(level.loop for level in self.levels if level.depth == depth))
 
 
@@ -163,6 +167,7 @@ def _is_inside(loop: syntax.Loop, line: int | None) -> bool:
 
 
 def _values_of(target: ast.expr, variables: Mapping[str, Any]) -> list[Any]:
+    """Return the values of a loop's target as a flat list, so three values for `i, (x, y)`."""
     if isinstance(target, ast.Name):
         return [variables.get(target.id)]
     if isinstance(target, ast.Attribute):

@@ -54,6 +54,8 @@ _SETTINGS_DEPTH: Final = 3
 
 
 class _NoOtherLoaders(OtherLoaders):
+    """Keeps a reader from saving the workers of other loaders, which `Passes.state_of_idle` does."""
+
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:  # noqa: ARG002 - Passes saves them once
         return {"named": {}, "unknown": []}
 
@@ -82,7 +84,7 @@ class LoopPass:
         self.reader: EpochReader | None = reader
         """The pass's reader, or None once the pass has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
-        """The generators before its first batch. Without workers, that is when the sampler shuffles."""
+        """The random generators' states before the first batch. Without workers, that is when the sampler shuffles."""
         self.counters = _counters_of(loader)
         """The integers of the loader's stream, as they were before the pass began."""
         self.premises: dict[str, Any] | None = None
@@ -113,6 +115,7 @@ class LoopPass:
     def serve(self) -> Any:
         """Return the next batch of those that had been read, or the last again."""
         self.unserved = max(0, self.unserved - 1)
+        # The oldest kept batch stands in until the reads that remain match the other kept batches.
         return self.recent.popleft() if len(self.recent) > max(1, self.unserved) else self.recent[0]
 
 
@@ -215,6 +218,7 @@ class Passes:
     # The hooks
 
     def _begin(self, original: Callable[[Any], Any], loader: Any) -> Any:
+        """Wrap `iter(loader)`, and attach a new LoopPass to the iterator."""
         loop_pass = None
         is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
@@ -232,12 +236,14 @@ class Passes:
         return iterator
 
     def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
+        """Wrap `next(iterator)`: serve a kept batch during a resume, or else read through the pass's reader."""
         loop_pass = None if self._is_restoring else pass_of(iterator)
         if loop_pass is None:
             return original(iterator)
 
         if self.before_read is not None:
             self.before_read(iterator, loop_pass)
+            # The callback may have replaced the iterator's pass with a restored one.
             loop_pass = pass_of(iterator) or loop_pass
         if loop_pass.recent:
             self._note_read(loop_pass)
@@ -286,6 +292,7 @@ class Passes:
             for premise, value in _premises_of(loader).items():
                 if value != loop_pass.premises.get(premise):
                     raise RefusalError(f"training changes {premise}")
+        # The generators' states are converted to their stored form only at the pass's first save.
         if isinstance(loop_pass.first_read, GlobalStates):
             loop_pass.first_read = rng.capture(devices=False, states=loop_pass.first_read)
         return {
@@ -298,6 +305,7 @@ class Passes:
         """Return the state of the persistent workers of the loaders that are between two passes."""
         reading = [loop_pass.loader for loop_pass in busy]
         idle = {name: loader for name, loader in loaders.items() if not any(loader is other for other in reading)}
+        # `find` tells OtherLoaders the loaders by name. It is reset afterwards, so that it keeps none alive.
         self._others.find = lambda _: idle
         try:
             state = self._others.state_dict(reading)
@@ -322,6 +330,7 @@ class Passes:
         That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it first serves stand-ins
         for the batches that had been read.
         """
+        # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
         _rewind(loader, state.get("counters", []))

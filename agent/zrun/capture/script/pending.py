@@ -26,6 +26,7 @@ _CLOCK: Final = re.compile(r"time|perf_counter|monotonic|\bnow\b|\bEvent\b")
 def check(nest: Nest, stack: list[FrameType]) -> None:
     """Raise RefusalError if a frame inside the outermost loop holds such a value."""
     outermost = nest.levels[0]
+    # The statement that each frame is running: a call in the outer frames, and the step loop in the last.
     places = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
     for depth in range(outermost.depth, len(stack)):
         source, statement = places[depth]
@@ -48,6 +49,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
     line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
 
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
+    # A plain variable counts only if an earlier line assigns it, or a function declares it global or nonlocal.
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
     assigned = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
 
@@ -83,6 +85,7 @@ def _computes_state(item: ast.withitem, texts: Mapping[str, str]) -> bool:
 
     name = headers.name_of_call(item.context_expr)
     entering = list(_nodes_before_yield(name, texts))
+    # With `as name`, a variable is taken to lead to the manager, whose attributes are then saved.
     if item.optional_vars is None:
         entering += _nodes_of_entering_methods(name, texts)
 

@@ -18,6 +18,7 @@ Loop = ast.For | ast.While
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _SCOPES: Final = (*FUNCTIONS, ast.ClassDef)
 _WITHOUT_ORDER: Final = frozenset({"add", "update", "discard", "remove", "clear", "len", "sorted", "min", "max"})
+"""The methods and functions whose effect does not depend on the order of a set."""
 
 
 class SourceFile:
@@ -69,7 +70,7 @@ class SourceFile:
         )
 
     def name_of(self, statement: ast.stmt) -> str:
-        """Identify a statement by its content, and by its order among equal ones."""
+        """Name a statement as DIGEST:INDEX:COUNT, from its content and its place among the COUNT equal statements."""
         content = ast.dump(statement)
         equal = [node for node in ast.walk(self.tree) if type(node) is type(statement) and ast.dump(node) == content]
         return f"{_digest(content)}:{equal.index(statement)}:{len(equal)}"
@@ -85,6 +86,7 @@ class SourceFile:
 
 
 def _ignores_order(parent: ast.AST, use: ast.AST) -> bool:
+    """Return whether this use of a set cannot show its order, as in `seen.add(x)`, `len(seen)` or `x in seen`."""
     if isinstance(parent, ast.Attribute):
         return parent.attr in _WITHOUT_ORDER
     if isinstance(parent, ast.Call):

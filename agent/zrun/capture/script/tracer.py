@@ -55,10 +55,12 @@ class Feeders:
         if is_generator:
             self._generators.append(frame)
         elif code.co_argcount:
+            # The first argument of `__next__` is the iterator itself.
             self._objects.append(frame.f_locals[code.co_varnames[0]])
 
     def scopes(self) -> list[Scope]:
         """Return the variables of the generators that are suspended, and the objects."""
+        # A generator whose last instruction was a return has ended.
         suspended = [frame for frame in self._generators if frame.f_code.co_code[frame.f_lasti] not in _RETURNS]
         scopes = []
         for number, frame in enumerate(suspended):
@@ -105,6 +107,7 @@ class Tracer:
         self._feeders: Feeders | None = None
         """It is set once the trace has come to the loop's header."""
         self._pid = os.getpid()
+        # Each access to a method makes a new object. These two are kept, so that `is` can recognize them.
         self._global = self._on_call
         self._local = self._on_event
 
@@ -148,6 +151,7 @@ class Tracer:
     def _on_event(self, frame: FrameType, event: str, argument: Any) -> None:
         """Follow the loop's frame: through the rest of the body, through the header, and to the body's first line."""
         if event == "exception":
+            # `argument` is (type, value, traceback). StopIteration is only the normal end of an iterator.
             self._has_raised |= not issubclass(argument[0], StopIteration)
         elif event == "return" or (event == "line" and frame.f_lineno not in self._lines):
             self._end(None)

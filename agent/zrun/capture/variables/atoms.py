@@ -54,11 +54,13 @@ def _encode_instance(value: Any, kind: type) -> Any:
     if issubclass(kind, type):
         return {"class": name_of(value)}
     if issubclass(kind, ModuleType):
+        # This avoids the module's own attribute lookup, which could make a lazy module load.
         return {"module": object.__getattribute__(value, "__dict__").get("__name__")}
     if issubclass(kind, Enum):
         return {"enum": [*name_of(kind), value.name]}
     if issubclass(kind, _OF_TORCH):
         return {"named": ["torch", str(value).removeprefix("torch.")]}
+    # A bound method such as `items.append` is no atom, because its object has state.
     if kind is BuiltinFunctionType and (value.__self__ is None or isinstance(value.__self__, (ModuleType, type))):
         return {"named": [value.__module__, value.__name__]}
     if issubclass(kind, PurePath):
@@ -107,6 +109,7 @@ def _decode_all(kind: Callable[[list[Any]], Any], payload: list[Any]) -> Any:
 
 
 def _decode_numpy(payload: list[str]) -> Any:
+    """Make a NumPy scalar from [dtype, bytes in hex]."""
     return sys.modules["numpy"].frombuffer(bytes.fromhex(payload[1]), payload[0])[0]
 
 

@@ -61,6 +61,7 @@ def seek(node: Node, iterator: Any, view: View | None) -> bool:
         stride = saved[-1] if len(saved) > 1 else 1
         steps, rest = divmod(saved[0] - view.content[0], stride or 1)
         if steps > 0 and not rest:
+            # A deque without room consumes the items, and keeps none.
             deque(itertools.islice(iterator, steps), maxlen=0)
             return True
     return False
@@ -73,6 +74,7 @@ def assemble(node: Node, items: list[Any]) -> Any:
         return MethodType(*items)
     if kind == Kind.PARTIAL:
         function = partial(items[0])
+        # The items are the function, its arguments and its keywords.
         function.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
         return function
     if kind == Kind.TUPLE:
@@ -126,6 +128,7 @@ def build(node: Node) -> Any:
         return _build_generator(*shape)
 
     saved_class: Any = find_class(*shape[:2]) if kind in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET} else None
+    # A "held" node is a model or an optimizer, which only the script can make.
     if saved_class is None or "held" in node:
         return MISSING
 
@@ -136,6 +139,7 @@ def build(node: Node) -> Any:
 
 
 def _build_instance(kind: Any, shape: list[Any]) -> Any:
+    """Make an empty instance through its built-in base. `type(sys.implementation)` is SimpleNamespace."""
     bases = (OrderedDict, defaultdict, dict, list, deque, type(sys.implementation), object)
     base: Any = next(candidate for candidate in bases if issubclass(kind, candidate))
     instance = base.__new__(kind)
@@ -164,6 +168,7 @@ def set_content(node: Node, value: Any) -> None:
     kind = node["kind"]
     content: Any = node.get("content")
     if kind == Kind.RANDOM:
+        # There is at most one seed sequence, and only for a NumPy generator.
         for seed in content[2:]:
             bits = value.bit_generator
             with suppress(ValueError, TypeError):  # before NumPy 2

@@ -67,7 +67,7 @@ class Digests:
             self._wholes[path] = digest(value)
 
     def if_unchanged(self, path: str, value: Any) -> str | None:
-        """Return the digest of a value, or None if it must be saved."""
+        """Return the digest of an unchanged value. Otherwise add its path to `changed`, and return None."""
         if path not in self.changed and self._samples.get(path) == _digest_sample(value):
             whole = digest(value)
             if self._wholes.setdefault(path, whole) == whole:
@@ -115,6 +115,7 @@ def _chunks(value: Any) -> Iterator[Any]:
 
 
 def _time_first_items(value: Any) -> float:
+    """Return the CPU seconds that a save would spend on the first chunk. The results of the work are discarded."""
     began = time.thread_time()
     chunk = list(islice(dict.items(value) if isinstance(value, dict) else value, _CHUNK))
     crc32(_to_bytes(chunk))
@@ -126,6 +127,7 @@ def _digest_sample(value: Any) -> int:
     if isinstance(value, torch.Tensor):
         return digests.checksum(digests.sample_of(value)) + value.numel()
     if isinstance(value, (list, tuple, str, bytes)):
+        # `| 1` makes the stride odd, and so never 0.
         sample = value[:: len(value) // _SAMPLED | 1]
     else:
         sample = list(islice(dict.items(value) if isinstance(value, dict) else value, _SAMPLED))
@@ -133,6 +135,7 @@ def _digest_sample(value: Any) -> int:
 
 
 def _to_bytes(chunk: Any) -> bytes:
+    """Serialize a chunk. If marshal rejects one of its objects, convert them all to plain data first."""
     try:
         return marshal.dumps(chunk, _VERSION)
     except ValueError:
@@ -180,5 +183,6 @@ def rows_of(value: Any) -> list[Any]:
     if name in {"DataFrame", "Series"}:
         columns = value.items() if name == "DataFrame" else [(value.name, value)]
         return [value.index.tolist(), *([key, column.tolist()] for key, column in columns)]
+    # What remains is a PIL image. If its pixels are not loaded yet, its file name stands for them.
     is_unread = bool(getattr(value, "filename", None) and getattr(value, "tile", None))
     return [value.mode, value.size, str(value.filename) if is_unread else value.tobytes()]

@@ -50,6 +50,7 @@ class GraphComparison:
         self._addresses: dict[int, int] = {}
         """The address of each live value with memory, by its id."""
         self._waiting: list[int] = []
+        """The indexes of the paired nodes, in the order in which they are compared."""
 
     def compare(self, scopes: list[Scope]) -> list[tuple[str, str]]:
         """Return the path of each value that differs, and the rest of a sentence about it."""
@@ -89,6 +90,7 @@ class GraphComparison:
             self.differences.append((path, "is not the object that it was"))
 
     def _is_free(self, index: int, value: Any) -> bool:
+        """Return whether the value may be paired with this node. Normally an object belongs to one node only."""
         return id(value) not in self._nodes or self._has_no_identity(index)
 
     def _has_no_identity(self, index: int) -> bool:
@@ -96,6 +98,7 @@ class GraphComparison:
         return self._graph.nodes[index]["kind"] in {Kind.TEXT, Kind.CLOSED}
 
     def _is_like(self, index: int, value: Any) -> bool:
+        """Return whether the value equals a node for which any equal object will do."""
         return self._has_no_identity(index) and not self._compare(self._graph.nodes[index], value)
 
     def _compare(self, node: Node, value: Any) -> str | None:
@@ -115,6 +118,7 @@ class GraphComparison:
 
     def _has_content(self, node: Node, value: Any, view: View) -> bool:
         content: Any = node.get("content")
+        # `data` is the memory of a storage or array. Its address is noted for `_compare_sharing`.
         if view.data is not None:
             self._addresses[id(value)] = view.data.data_ptr()
             saved = self._graph.bytes_of(node)
@@ -126,12 +130,14 @@ class GraphComparison:
             return bool(content == (value.hex() if isinstance(value, bytes) else value))
         if view.kind is Kind.TABLE:
             return bool(content == bulk.digest(bulk.rows_of(value)))
+        # For a DataLoader's iterator, the content is the number of the saved pass that it must continue.
         if view.kind is Kind.PASS:
             loop_pass = passes.pass_of(value)
             return loop_pass is not None and loop_pass.restored == content and loop_pass.is_in_place
         # A log's content is its path, and a function's is its line number, which an edit may move.
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
             return True
+        # A set's order matters only if the script may iterate over it.
         if view.kind is Kind.SET and not self._own.may_iterate_over(node["path"].rpartition(".")[2]):
             return sorted(map(repr, view.content)) == sorted(map(repr, content))
         return atoms.is_same(view.content, content)
@@ -168,6 +174,7 @@ class GraphComparison:
         """Check the sharing that no reference shows: parts of large data, and memory inside other memory."""
         for index, value in self._values.items():
             node = self._graph.nodes[index]
+            # After `row = dataset[5]`, `row` is a part of `dataset`. The same nodes must be parts now as at the save.
             if node["kind"] in DIGESTED:
                 saved = {part for part, _ in node.get("parts", ()) if part in self._values}
                 moved = saved ^ {part for part, _ in parts.find(value, self._nodes)}

@@ -35,7 +35,7 @@ Node = dict[str, Any]
 LEFT: Final = {"left": True}
 CLOCK: Final = "clock"
 CONTENT: Final = " (content)"
-"""After a path, it stands for what a list or some memory holds."""
+"""A suffix for paths: "main.losses (content)" names what the list holds, and not the variable."""
 _BLOCK: Final = 1 << 14
 """The text is padded to a multiple of this, so that the layout of snapshots rarely changes."""
 
@@ -44,7 +44,7 @@ _BLOCK: Final = 1 << 14
 class Graph:
     nodes: list[Node] = field(default_factory=list)
     scopes: dict[str, int] = field(default_factory=dict)
-    """The node of each scope."""
+    """The index of each scope's node, by the scope's name."""
     classes: dict[str, list[str]] = field(default_factory=dict)
     """For each scope that is a class, its module and name."""
     modules: list[str] = field(default_factory=list)
@@ -56,9 +56,10 @@ class Graph:
 
         The nodes become a tensor of text too. As plain values, those of every rank would pass through rank 0.
         """
-        parts = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
-        parts["facts"] = facts
-        stored = map_leaves(parts, str, hide_in_state) if declared_secrets() else parts
+        fields = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
+        fields["facts"] = facts
+        # The job's secrets must not reach a checkpoint. `from_state_dict` puts them back.
+        stored = map_leaves(fields, str, hide_in_state) if declared_secrets() else fields
         text = bytearray(json.dumps(stored, separators=(",", ":")).encode())
         text += b" " * (-len(text) % _BLOCK)
         return {f"text-{len(text)}": torch.frombuffer(text, dtype=torch.uint8), "memory": self.tensors}
@@ -67,9 +68,9 @@ class Graph:
     def from_state_dict(cls, state: dict[str, Any]) -> "tuple[Graph, dict[str, Any]]":
         """Invert `state_dict`."""
         (text,) = (tensor.cpu().contiguous() for name, tensor in state.items() if name.startswith("text-"))
-        parts = map_leaves(json.loads(bytes(view_of(text))), str, reveal_in_state)
-        facts = parts.pop("facts")
-        return cls(**parts, tensors=state["memory"]), facts
+        fields = map_leaves(json.loads(bytes(view_of(text))), str, reveal_in_state)
+        facts = fields.pop("facts")
+        return cls(**fields, tensors=state["memory"]), facts
 
     def exempt(self, covers: Callable[[str], bool]) -> None:
         """Leave the values at these paths to the script, although they were saved."""

@@ -46,8 +46,8 @@ class _Scan(Walker):
         super().__init__()
         self.entries: dict[str, Any] = {}
         """What is compared, by path."""
-        of_numpy = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")  # the TrainState has it
-        self._saved = {id(part) for value in (*saved, of_numpy) for part in (value, dict_of(value))}
+        numpy_global_generator = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")  # the TrainState has it
+        self._saved = {id(part) for value in (*saved, numpy_global_generator) for part in (value, dict_of(value))}
 
     def run(self, roots: Iterable[tuple[str, Any]]) -> None:
         for entry in self.walk(self._watched(roots).items()):
@@ -69,6 +69,7 @@ class _Scan(Walker):
             self.entries |= {f"{path}[{key}]": item for key, item in items if type(key) is type(item) is str}
 
     def _watched(self, pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+        """Filter (name, value) pairs: drop what is no data, is saved anyway, or is named like a cache or a registry."""
         data = ((key, member) for key, member in pairs if _is_data(member) and id(member) not in self._saved)
         return {key: member for key, member in data if type(key) is not str or not _BOOKKEEPING.search(key)}
 
@@ -95,7 +96,7 @@ class LibraryGlobals:
         self._first: dict[str, Any] = {}
 
     def check(self, saved: Collection[Any]) -> None:
-        """Raise RefusalError if one has changed. `saved` has the objects of the script's own graph."""
+        """Raise RefusalError if a library's global has changed. `saved` has the objects that zrun saves anyway."""
         scan = _Scan(saved)
         scan.run(self._roots())
         for path, now in scan.entries.items():
@@ -103,14 +104,17 @@ class LibraryGlobals:
                 raise refuse_value(path, "belongs to a library and is not saved, but training changes it")
 
     def _roots(self) -> Iterator[tuple[str, Any]]:
+        """Yield the path and the value of each global to watch."""
         for name, module in list(sys.modules.items()):
             package = name.partition(".")[0]
+            # Skip the packages that the script's source never mentions, and the script's own modules.
             if package not in self._own.words or self._own.has(name):
                 continue
             members = dict(dict_of(module))
             if views.is_plain_library(name):
                 yield from _data_of_module(name, members)
             elif name == package:
+                # This is Python, torch or a service, where only the scalars that the script names count.
                 named = self._own.words.intersection(members)
                 yield from ((f"{name}.{key}", members[key]) for key in named if type(members[key]) in SCALARS)
 

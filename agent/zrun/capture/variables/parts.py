@@ -23,12 +23,13 @@ _CHUNK: Final = 512
 
 
 def find(data: Any, indexes: Mapping[int, int]) -> list[list[Any]]:
-    """Return the index and the route of each part of `data` that has an index. `indexes` has those by id."""
+    """Return [index, route] for each saved object inside `data`. `indexes` maps the objects' ids to their indexes."""
     wanted = dict(indexes)
     matches: list[list[Any]] = []
     rows = iter(_parts_of(data))
     start = 0
     while chunk := list(islice(rows, _CHUNK)):
+        # The fast test spares most chunks the slow search for routes.
         if _reaches(chunk, wanted):
             for position, row in enumerate(chunk, start):
                 _collect(row, [position], wanted, matches)
@@ -75,6 +76,7 @@ def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
 
 
 def _collect(value: Any, route: list[int], wanted: dict[int, int], matches: list[list[Any]]) -> None:
+    """Append the wanted objects in `value` to `matches`. Each leaves `wanted`, so only its first route is kept."""
     if id(value) in wanted:
         matches.append([wanted.pop(id(value)), route])
     for position, part in enumerate(_parts_of(value)):

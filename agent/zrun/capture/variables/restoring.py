@@ -43,6 +43,7 @@ from zrun.watch.objects.shards import is_sharded
 _MAX_ADVANCE: Final = 1000
 """How often a generator is resumed to bring it to the `yield` at which it was saved."""
 _MOVING: Final = frozenset({Kind.GENERATOR, Kind.ITERATOR, Kind.PASS})
+"""The kinds that have a position. PASS is an iterator over a DataLoader."""
 _IMMUTABLE: Final = frozenset({Kind.TUPLE, Kind.METHOD, Kind.PARTIAL, Kind.ARRAY_VIEW, Kind.ITERATOR})
 _WITH_MEMORY: Final = frozenset({Kind.STORAGE, Kind.ARRAY, Kind.BUFFER})
 
@@ -105,6 +106,7 @@ class GraphRestorer:
         self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
         """The only value that each part of unchanged data may be paired with, once that data has been found."""
         self._values: dict[int, Any] = {}
+        """The value that `value_of` has chosen or made for each node, by the node's index."""
         self._unfilled: list[int] = []
 
     def restore(self, scopes: list[Scope]) -> None:
@@ -132,6 +134,7 @@ class GraphRestorer:
                     self._pair_all([pair])
         self._pair_all(late[::-1])
 
+        # `value_of` also queues each value for `_fill_all`.
         for index in self._paired:
             self.value_of(index)
         self._fill_all()
@@ -142,6 +145,7 @@ class GraphRestorer:
     # Pairing
 
     def _pair_all(self, waiting: list[tuple[Any, Any]]) -> None:
+        """Pair each (reference, live value) and its children. `waiting` is a stack, so its last entry comes first."""
         while waiting:
             reference, value = waiting.pop()
             if graph.is_node(reference) and self._pair(reference[0], value):
@@ -152,6 +156,7 @@ class GraphRestorer:
         node = self._nodes[index]
         if index in self._paired or value is MISSING or id(value) in self._taken or atoms.encode(value) is not MISSING:
             return False
+        # A part of large data may be paired only with the very object that is inside that data.
         if self._parts.get(index, value) is not value:
             return False
 
@@ -165,6 +170,7 @@ class GraphRestorer:
 
         if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
             self.misplaced[id(value)] = node["path"]
+        # The saved iterator was exhausted, so exhaust the live one too.
         if self._final and node.get("shape") == views.ENDED and type(value) in views.FINITE_ITERATORS:
             deque(value, maxlen=0)  # a generator may be suspended in its loop's last pass
             view = self._viewer.view(value)
@@ -193,6 +199,7 @@ class GraphRestorer:
         return view.kind is not Kind.TEXT
 
     def _advance(self, generator: Any, node: Node) -> View:
+        """Run a generator until it stands at its saved `yield`, and return its new view."""
         for _ in range(_MAX_ADVANCE):
             if generator.gi_frame is None or generator.gi_frame.f_lasti == node["content"]:
                 break
@@ -210,6 +217,7 @@ class GraphRestorer:
             return children + list(zip(items, view.items, strict=False))
 
         live = dict(zip(view.keys, view.items, strict=True))
+        # A dict's item is found by its key. A key that is an object without a partner is matched by its position.
         for position, (key, reference) in enumerate(zip(node["keys"], items, strict=True)):
             if not graph.is_node(key):
                 children.append((reference, live.get(atoms.decode(key), MISSING)))
@@ -268,6 +276,7 @@ class GraphRestorer:
             return self._tensor(node, live, items[0])
 
         is_intact = view is not None and _are_same(view.items, items)
+        # `seek` moves the live iterator to its saved position, and tells whether it could.
         if is_intact and (kind != Kind.ITERATOR or building.seek(node, live, view)):
             return live
         if kind == Kind.ITERATOR:
@@ -328,6 +337,7 @@ class GraphRestorer:
 
     def _tensor(self, node: Node, live: Any, storage: torch.UntypedStorage) -> Any:
         """Return the node's tensor, as a view of its restored `storage`."""
+        # `is_attached` says that the tensor was the result of an autograd graph, as a loss is.
         name, dtype, size, stride, offset, is_attached = node["shape"]
         (storage_index,) = node["items"][0]
         is_part_of_model = self._nodes[storage_index]["kind"] == Kind.HELD
@@ -434,6 +444,7 @@ class GraphRestorer:
                 changes[name] = member
         if changes:
             building.assign(value, view.kind, changes)
+        # Delete the attributes that the saved object did not have, except those that every nn.Module has.
         if view.kind in {Kind.OBJECT, Kind.DICT}:
             for name in view.members.keys() - saved.keys() - views.MODULE_DEFAULTS:
                 with suppress(AttributeError):
@@ -460,6 +471,7 @@ class GraphRestorer:
         if type(name) is not str or path in self._resume.changed:
             return value
         if _is_gone(value, current):
+            # The graph itself is changed, so that later passes and the comparison accept the new path too.
             node[field][place] = graph.LEFT
             return current
         self.overridden.append((node, path))
@@ -481,7 +493,7 @@ def _is_gone(saved: Any, current: Any) -> bool:
 
 
 def _owns_memory(value: Any) -> bool:
-    """Other memory may be read-only, or a part of the data set."""
+    """Return whether the value's memory may be overwritten. Borrowed memory may be read-only, or the data set's."""
     if isinstance(value, torch.UntypedStorage):
         return value.resizable() or (value.device.type == "cpu" and value.is_shared() and value.filename is None)
     flags = getattr(value, "flags", None)

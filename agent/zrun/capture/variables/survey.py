@@ -59,8 +59,9 @@ class History:
     first: dict[str, Any] = field(default_factory=dict)
     """The atoms at the baseline by path, and digests of what small lists and tensors held."""
     changed: set[str] = field(default_factory=set)
-    """The paths of those that training has changed, in any attempt."""
+    """The paths of the values that training has changed, in any attempt."""
     scopes: set[str] = field(default_factory=set)
+    """The names of the scopes at the baseline."""
     fixed: dict[str | int, tuple[int, Any]] = field(default_factory=dict)
     """The values at the baseline that a resume could not make: the id and shape of each, by its path and by its id."""
 
@@ -124,7 +125,9 @@ class GraphSurvey(Walker):
         self._signal_flags = readings.names_in_signal_handlers(history.own)
 
         self._indexes: dict[int, int] = {}
+        """The index of each value's node, by the value's id."""
         self._classes: dict[type, None] = {}
+        """The script's classes that the walk has met, as an ordered set. Their attributes are saved too."""
         self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
         """The items and attributes to follow, from the description of a value until the walk enters it."""
         self._memory: list[_Block] = []
@@ -168,6 +171,7 @@ class GraphSurvey(Walker):
         An array and a tensor may use the same memory without referring to each other. The array then owns it.
         """
         nodes = self.graph.nodes
+        # This order puts an owner before the blocks inside it: by start, the larger first, and an array first.
         blocks = sorted(
             self._memory, key=lambda block: (block.start, -block.end, nodes[block.node]["kind"] == Kind.STORAGE)
         )
@@ -183,9 +187,11 @@ class GraphSurvey(Walker):
     def _follow(self, roots: list[tuple[str, Any]]) -> None:
         for entry in self.walk(roots):
             index = self._indexes[id(entry.value)]
+            # An empty node has been reserved, but not described yet.
             if not self.graph.nodes[index]:
                 self._add(entry, index)
         if not self.is_complete:
+            # `cut` has the paths at which the Walker has reached its limits.
             raise refuse_value(next(reversed(self.cut)), "is one of too many objects to save")
 
     def _follow_classes(self) -> None:
@@ -306,6 +312,7 @@ class GraphSurvey(Walker):
             }
             members = {name: member for name, member in view.members.items() if graph.is_node(node["members"][name])}
 
+        # The Walker takes items only from containers. Other items become members, so a tensor's storage is "(0)".
         if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
             members |= {f"({key})": item for key, item in items}
             items = []
@@ -341,6 +348,7 @@ class GraphSurvey(Walker):
         if not graph.is_node(reference):
             self._history.note(path, reference)
         elif path in self._history.first:
+            # The place held an atom at the baseline, such as None, and holds an object now.
             self._history.changed.add(path)
         return reference
 
@@ -350,6 +358,7 @@ class GraphSurvey(Walker):
         The set-up is taken to make what existed at the baseline. So such a value must be neither new nor changed in
         shape. Late values may be new, because the loops may make them again.
         """
+        # The qualified name of such a function contains "<locals>" or "<lambda>".
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
         if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return
@@ -370,6 +379,7 @@ class GraphSurvey(Walker):
         first = history.fixed.get(entry.path)
         if first is None and id(entry.value) not in history.fixed:
             raise refuse_value(entry.path, f"{subject} created, and that a resume could not create again")
+        # It is the same object as at the baseline, but with another shape.
         if first is not None and first[0] == now[0] and first != now:
             raise refuse_value(entry.path, f"{subject} changed, and that a resume could not change again")
 

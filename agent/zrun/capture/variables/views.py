@@ -101,6 +101,7 @@ class Kind(StrEnum):
 
 
 DIGESTED: Final = frozenset({Kind.TABLE, Kind.UNCHANGED})
+"""The kinds of which only a digest is saved."""
 
 
 @dataclass(slots=True)
@@ -157,6 +158,7 @@ _CONSTANT_TYPES: Final = re.compile(
     r"|.*\.(cython_function_or_method|pybind11_detail_function_record\w*)|_regex\.Pattern"
 )
 _WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
+"""The only attributes of the `_WRAPPERS` that count as state, besides their hooks."""
 _WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
 MODULE_DEFAULTS: Final = frozenset(vars(nn.Module()))
 SEQUENCE_ITERATORS: Final[tuple[type, ...]] = (type(iter([])), type(iter(())))
@@ -197,6 +199,7 @@ class Viewer:
             return _of_torch_object(value)
         if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
             return self._of_callable(value)
+        # `is_generator` means a random generator. Python's generators follow below.
         if is_generator(value) and not issubclass(kind, random.SystemRandom):
             return self._of_random(value)
 
@@ -214,6 +217,7 @@ class Viewer:
         encoded = [atoms.encode(item) for item in value]
         if any(item is MISSING for item in encoded):  # their order differs between processes, so it is only compared
             return View(Kind.FIXED, sorted(map(_SetMembers(self, self._held, value).describe, value)))
+        # Numbers hash alike in every process, so their order can be restored. Strings do not.
         has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
         return View(Kind.SET, name_of(type(value)), encoded if has_fixed_order else sorted(encoded, key=repr))
 
@@ -248,6 +252,7 @@ class Viewer:
         if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
             shape = [*described, list(value.stride()), value.storage_offset(), not value.is_leaf]
             return View(Kind.TENSOR, shape, value.requires_grad, items=[value.untyped_storage()], members=members)
+        # A tensor subclass that keeps its data in inner tensors, such as a quantized weight.
         if is_wrapper(value):
             return View(Kind.FIXED, described, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]])
         if value.layout is torch.sparse_coo:
@@ -268,6 +273,7 @@ class Viewer:
 
         is_own = self._own.has(str(value.__module__))
         if caches.is_cache(kind):
+            # A library's own cache is not looked into. The 0 stands where `_of_cache` counts random results.
             return _of_cache(value) if is_own or not _is_exported(value) else View(Kind.FIXED, [*name_of(value), 0])
 
         defining_module = str(value.__globals__.get("__name__"))
@@ -306,6 +312,7 @@ class _SetMembers:
         self._holders = [id(members)]
         """The values through which the current one was reached."""
         self._left = _MAX_IN_SET
+        """How many more values may be visited before the set counts as too large."""
 
     def describe(self, member: Any) -> str:
         """Raises UnseenError. Parameters, modules and functions are saved elsewhere or have no state."""
@@ -482,6 +489,7 @@ def _of_generator(value: Any) -> View:
         variables = {name: variable for name, variable in frames.variables_of(frame).items() if name == "self"}
     else:
         variables = frames.live_variables_of(frame)
+    # The iterator of a `for` loop is in no variable, so only the garbage collector shows it.
     named = set(map(id, frames.variables_of(frame).values()))
     hidden = [
         referent
@@ -547,6 +555,7 @@ def _of_file(value: Any) -> View:
 
 
 def _of_library_value(value: Any) -> View | None:
+    """View a value of a library that needs special treatment. Return None for any other value."""
     kind = type(value)
     package = str(kind.__module__).partition(".")[0]
     if package == "numpy" and issubclass(kind, sys.modules["numpy"].ndarray):
@@ -588,6 +597,7 @@ def _of_array(value: Any) -> View:
     address = value.__array_interface__["data"][0]
     base = value.base
     numpy = sys.modules["numpy"]
+    # Mode "c" is copy-on-write, where changes stay in memory and must be saved.
     if type(base).__name__ == "mmap" and getattr(value, "mode", "") != "c":  # its content is a file's
         shape.append(str(getattr(value, "filename", "")).rpartition("/")[2])
         if value.flags.writeable and len(base) <= _COMPARED_MAP_BYTES:
