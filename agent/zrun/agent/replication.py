@@ -29,7 +29,7 @@ class SnapshotReplicator:
     """Keeps an agent's snapshot server and mirrors in step with its jobs."""
 
     def __init__(self, port: SnapshotServer) -> None:
-        self._port = port
+        self._server = port
         self._mirrors: dict[str, JobMirrors] = {}
 
     def poll(self, jobs: Collection[JobRunner]) -> None:
@@ -60,14 +60,14 @@ class SnapshotReplicator:
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
                 job.missing_mirror = self._mirrors.setdefault(state.job, JobMirrors()).poll(job, plan, shim)
 
-        self._port.serve(folders, checkpoints, writers)
+        self._server.serve(folders, checkpoints, writers)
         for name in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(name).close()
 
     def close(self) -> None:
         for mirrors in self._mirrors.values():
             mirrors.close()
-        self._port.close()
+        self._server.close()
 
 
 class JobMirrors:
@@ -86,7 +86,7 @@ class JobMirrors:
 
         Return why a mirror is missing, or "".
         """
-        self._place(job, plan)
+        self._update_sources(job, plan)
         state = job.machine.state
         snapshot = newest_snapshot(state.record.workers.values())
         if not all(source.port for source in self._sources):
@@ -116,7 +116,7 @@ class JobMirrors:
             job.mirrored_step = mirrored_step
         return why_missing
 
-    def _place(self, job: JobRunner, plan: LaunchPlan) -> None:
+    def _update_sources(self, job: JobRunner, plan: LaunchPlan) -> None:
         """Find out which nodes this one mirrors, whenever the attempt's layout has changed."""
         state = job.machine.state
         layout = (plan, len(state.record.workers))

@@ -30,7 +30,7 @@ class RunStorage:
 
     def __init__(self, run_dir: Path, local: Path | None, warn: Callable[[str], None]) -> None:
         self.thread = StorageThread()
-        self._run_dir = self._in_use = run_dir
+        self._run_dir = self._folder_in_use = run_dir
         self._local = local
         """A node-local directory for `staged`. If it is None, files are written straight to their target."""
         self._warn = warn
@@ -41,7 +41,7 @@ class RunStorage:
         """Warn once about each stall that has lasted REPORT_AFTER_S."""
         stalled = self.thread.stalled_s >= REPORT_AFTER_S
         if stalled and not self._reported:
-            self._warn(f"the storage of {self._in_use} stopped answering; logs and ranks that use it wait")
+            self._warn(f"the storage of {self._folder_in_use} stopped answering; logs and ranks that use it wait")
         self._reported = stalled
 
     def may_block(self, others: Sequence[Path], still_s: float) -> bool:
@@ -54,7 +54,7 @@ class RunStorage:
 
     def _probe(self, folders: Sequence[Path]) -> None:
         for folder in folders:
-            self._in_use = folder  # if a call hangs, `poll` names this folder
+            self._folder_in_use = folder  # if a call hangs, `poll` names this folder
             with contextlib.suppress(OSError):  # an error is an answer
                 folder.stat()
                 os.statvfs(folder)  # NFS may answer the former from its cache

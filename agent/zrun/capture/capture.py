@@ -158,7 +158,7 @@ class Capture:
         self.rank.step_listeners.append(self._step_counted)
         self._training.update_listeners.append(self._before_update)
         self.rank.step_pollers.append(self._poll)
-        gc.callbacks.append(self._collecting)
+        gc.callbacks.append(self._on_garbage_collection)
 
     @property
     def _sequence(self) -> StateSequence:
@@ -330,7 +330,7 @@ class Capture:
 
         nest, step_frame = nest_and_frame
         self._use_nest(nest)
-        nest.bind(step_frame, self._left)
+        nest.bind(step_frame, self._on_nest_left)
         self._stage = _CaptureStage.FOUND
 
     def _check_ranks_step_together(self) -> None:
@@ -495,7 +495,7 @@ class Capture:
         assert self._plan is not None
         assert self._components is not None
         step = self._saved["step"]
-        self._loops.bind(frame, self._left)
+        self._loops.bind(frame, self._on_nest_left)
         self._loop_state.reach(frame, feeders)
         saver = self._take_baseline()
 
@@ -549,7 +549,7 @@ class Capture:
             self._training.give_up_stop_if_late(in_loop=self._is_inside(innermost))
 
     @dynamo.skipped
-    def _collecting(self, phase: str, _details: object) -> None:
+    def _on_garbage_collection(self, phase: str, _details: object) -> None:
         """Release the script's objects before its own garbage collection, if it has left the nest.
 
         A script that calls gc.collect() after its loop may count on its models being freed.
@@ -569,9 +569,9 @@ class Capture:
 
     def _check_still_inside(self) -> None:
         if not self._is_inside(sys._getframe()):  # noqa: SLF001 - documented
-            self._left()
+            self._on_nest_left()
 
-    def _left(self) -> None:
+    def _on_nest_left(self) -> None:
         """The script has left the nest. If another thread was the last to hold its frame, a poller notices that."""
         if self._training.in_training_thread():
             self._leave(failed=isinstance(sys.exc_info()[1], Exception))
@@ -589,7 +589,7 @@ class Capture:
         if (declined := self.files.explain(error)) is not None:
             self.refuse(declined)
         self._leave(failed=isinstance(error, Exception))
-        gc.callbacks.remove(self._collecting)
+        gc.callbacks.remove(self._on_garbage_collection)
 
     def _release(self, *, failed: bool) -> None:
         """Let go of the script's objects. This starts no collective."""

@@ -38,7 +38,7 @@ class Profiles:
         self._spool_dir = spool_dir
         self._ask = ask
         self._serial = 0
-        self._busy: set[int] = set()
+        self._recording_ranks: set[int] = set()
 
     async def take(
         self, profile: Profile, steps: int, into: Path, is_alive: Callable[[], bool], report: Callable[[Profile], None]
@@ -48,10 +48,10 @@ class Profiles:
         The trace goes into the directory `into`. `report` gets the intermediate states, "waiting" and "recording".
         """
         rank = profile.rank
-        if rank in self._busy:
+        if rank in self._recording_ranks:
             return replace(profile, state="refused", why="it is already recording a profile")
 
-        self._busy.add(rank)
+        self._recording_ranks.add(rank)
         self._serial += 1
         request = profiles.pack_request(self._serial, steps)
         trace = profiles.trace_path(self._spool_dir, rank)
@@ -80,7 +80,7 @@ class Profiles:
                 kernels=summary.kernels,
             )
         finally:
-            self._busy.discard(rank)
+            self._recording_ranks.discard(rank)
             if is_alive():
                 # Request 0 withdraws the request.
                 self._ask(rank, 0)

@@ -31,7 +31,7 @@ from zrun.core.strings.formatting import format_ranks
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
 
-COLLECTIVES: Final = 50
+MAX_COLLECTIVES: Final = 50
 """How many of a rank's latest collectives are written."""
 DUMP_SIGNAL: Final = SIGRTMIN + 4
 LIMIT_S: Final = 3.0
@@ -157,7 +157,7 @@ async def stack_of(target: DumpTarget) -> str:
     if stat is None or not stat.alive:
         return ""
 
-    if _blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
+    if _is_gil_blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
     # A stopped process, in state T or t, cannot answer a signal.
     if stat.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
@@ -169,7 +169,7 @@ async def stack_of(target: DumpTarget) -> str:
     return await _spy(target.worker.pid)
 
 
-def _blocked(worker: WorkerRecord) -> bool:
+def _is_gil_blocked(worker: WorkerRecord) -> bool:
     """Whether native code holds the rank's GIL."""
     beat_at = worker.heartbeat.beat_at if worker.heartbeat is not None else 0.0
     return beat_at > 0.0 and time.monotonic() - beat_at >= BLOCKED_S
@@ -178,7 +178,7 @@ def _blocked(worker: WorkerRecord) -> bool:
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     """Signal the rank, and return what it appends to its dump file once that has stopped growing."""
     size_before = _size(target.dump)
-    if not syscalls.send(proc.pid, STUCK_SIGNAL if _blocked(target.worker) else DUMP_SIGNAL, proc.started):
+    if not syscalls.send(proc.pid, STUCK_SIGNAL if _is_gil_blocked(target.worker) else DUMP_SIGNAL, proc.started):
         return ""
 
     began = grew_at = time.monotonic()
@@ -263,7 +263,7 @@ def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
             "age_s": round(now - heartbeat.progress_at, 3) if heartbeat.progress_at else None,
             "roll_call": roll_call(worker, now),
         }
-    return {**fields, "collectives": [asdict(record) for record in target.ring[-COLLECTIVES:]]}
+    return {**fields, "collectives": [asdict(record) for record in target.ring[-MAX_COLLECTIVES:]]}
 
 
 def roll_call(worker: WorkerRecord, now: float) -> str:

@@ -104,7 +104,7 @@ class CoordinatorClient:
         self._on_message = on_message
         self._log = log
 
-        self._where = LeaderLocator()
+        self._locator = LeaderLocator()
         # `changed` sets both events. The first wakes `_send`, and the second `wait_for_change`.
         """Chooses which coordinator to try next: the leader, if a response has named it, or else each in turn."""
         self._changed = asyncio.Event()
@@ -156,7 +156,7 @@ class CoordinatorClient:
         """Open one connection and use it until it closes."""
         addresses = await self._wait_for_address()
         try:
-            address = websocket_address(self._where.now(addresses))
+            address = websocket_address(self._locator.now(addresses))
             ping_s = FAILOVER_PING_S if "," in addresses else PING_S
             token = self._token()
             async with connect(
@@ -180,7 +180,7 @@ class CoordinatorClient:
             if self._is_rejected(error):
                 return _Outcome.REJECTED
             self._log_outage(error)
-            self._where.failed(_leader(error))
+            self._locator.failed(_leader(error))
 
         was_connected = self.connected
         self.connected = False
@@ -329,7 +329,7 @@ class Credential:
     def __init__(self, token_file: Callable[[], Path], node: str) -> None:
         self._token_file = token_file
         self._node = node
-        self._given = ""
+        self._issued = ""
 
     def token(self) -> str:
         path = self._token_file()
@@ -339,11 +339,11 @@ class Credential:
                 return stored.read_text().strip()
         except OSError:
             pass  # the usual case: no credential was issued
-        return self._given or path.read_text().strip()
+        return self._issued or path.read_text().strip()
 
     def given(self, credential: str) -> None:
         """Store an issued credential. On OSError it is still used until the agent exits."""
-        self._given = credential
+        self._issued = credential
         write_bytes(self._stored_path(self._token_file()), credential.encode() + b"\n")
 
     def _stored_path(self, path: Path) -> Path:

@@ -21,7 +21,7 @@ PING: Final = 1
 PONG: Final = 2
 _HEAD: Final = struct.Struct("!4sB8sHHI16s")
 """magic, kind, key id, node rank of the sender, of the receiver, age in ms, nonce; then the MAC."""
-_MAC: Final = 16
+_MAC_BYTES: Final = 16
 LARGEST_AGE_MS: Final = 0xFFFFFFFF
 MAX_NONCES: Final = 8
 """Outstanding pings per peer. Replies to older ones are too late to count."""
@@ -39,13 +39,13 @@ class PeerGroup:
         return [peer.node for rank, peer in enumerate(self.plan.peers) if rank != self.plan.node_rank]
 
 
-def _id(key: str) -> bytes:
+def _key_id_of(key: str) -> bytes:
     """Return the key id, which tells the receiver which attempt's key to use without revealing it."""
     return hashlib.sha256(b"id" + key.encode()).digest()[:8]
 
 
 def _sign(key: str, head: bytes) -> bytes:
-    return head + hmac.new(key.encode(), head, hashlib.sha256).digest()[:_MAC]
+    return head + hmac.new(key.encode(), head, hashlib.sha256).digest()[:_MAC_BYTES]
 
 
 class PeerPort(asyncio.DatagramProtocol):
@@ -83,7 +83,7 @@ class PeerPort(asyncio.DatagramProtocol):
 
     def serve(self, groups: Iterable[PeerGroup]) -> None:
         """Reply only for these attempts. A node that has left an attempt must appear absent from it."""
-        self._groups = {_id(group.plan.key): group for group in groups if group.plan.key}
+        self._groups = {_key_id_of(group.plan.key): group for group in groups if group.plan.key}
         self._pending = {
             (key_id, rank): nonces for (key_id, rank), nonces in self._pending.items() if key_id in self._groups
         }
@@ -95,7 +95,7 @@ class PeerPort(asyncio.DatagramProtocol):
             if rank == plan.node_rank or not peer.port or self._transport is None:
                 continue
             nonce = secrets.token_bytes(16)
-            target = (_id(plan.key), rank)
+            target = (_key_id_of(plan.key), rank)
             self._pending[target] = [*self._pending.get(target, []), nonce][-MAX_NONCES:]
             self._send(plan.key, PING, plan.node_rank, rank, age_ms=0, nonce=nonce, address=(peer.address, peer.port))
 
@@ -103,10 +103,12 @@ class PeerPort(asyncio.DatagramProtocol):
         self, key: str, kind: int, sender: int, receiver: int, age_ms: int, nonce: bytes, address: tuple[Any, ...]
     ) -> None:
         assert self._transport is not None
-        self._transport.sendto(_sign(key, _HEAD.pack(MAGIC, kind, _id(key), sender, receiver, age_ms, nonce)), address)
+        self._transport.sendto(
+            _sign(key, _HEAD.pack(MAGIC, kind, _key_id_of(key), sender, receiver, age_ms, nonce)), address
+        )
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        if len(data) != _HEAD.size + _MAC:
+        if len(data) != _HEAD.size + _MAC_BYTES:
             return
         magic, kind, key_id, sender, receiver, age_ms, nonce = _HEAD.unpack(data[: _HEAD.size])
         group = self._groups.get(key_id)

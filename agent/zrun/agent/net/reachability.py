@@ -56,14 +56,15 @@ class Reachability:
 
         self._lease_s = 3.0
         self._pinged_at = -math.inf
-        self._seen: dict[tuple[str, int, str], float] = {}
+        self._answered_at: dict[tuple[str, int, str], float] = {}
         """When each peer last answered, by job, attempt and node. It is infinite after a warning about that peer."""
         self._groups: list[PeerGroup] = []
         self._joint: dict[tuple[str, int], JointProgress] = {}
         """By job and attempt."""
-        # `_away`: the ranks are running on without a coordinator, and that has been logged. `_was_cut_off`: a job was
-        # cut off, and contact with the coordinator has not returned since.
-        self._away = self._was_cut_off = False
+        self._coordinator_is_away = False
+        """The ranks are running on without a coordinator, and that has been logged."""
+        self._was_cut_off = False
+        """A job was cut off, and contact with the coordinator has not returned since."""
 
     async def open(self, address: str) -> None:
         """Open the peer ports. The local address of the first coordinator connection is advertised to peers."""
@@ -111,9 +112,9 @@ class Reachability:
             elif assessment.reading in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
                 why_continuing = assessment.why
 
-        if why_continuing and not self._away:
+        if why_continuing and not self._coordinator_is_away:
             self._log.warning("continuing without coordinator", why=why_continuing)
-        self._away = bool(why_continuing)
+        self._coordinator_is_away = bool(why_continuing)
         # DOUBT is the fraction of a lease after which the coordinator counts as silent.
         self._was_cut_off = bool(cut_off) or (self._was_cut_off and self.reach.quiet_s >= DOUBT * lease_s)
         return cut_off
@@ -173,7 +174,7 @@ class Reachability:
 
         self._pinged_at = reach.elapsed
         attempts = {(group.job, group.plan.attempt) for group in self._groups}
-        self._seen = {key: at for key, at in self._seen.items() if key[:2] in attempts}
+        self._answered_at = {key: at for key, at in self._answered_at.items() if key[:2] in attempts}
         for group in self._groups:
             self.port.ping(group)
             self._warn_unreachable(group)
@@ -182,13 +183,13 @@ class Reachability:
         """Warn once per outage about each peer that does not reply."""
         for node in group.others:
             key = (group.job, group.plan.attempt, node)
-            if self.reach.elapsed - self._seen.setdefault(key, self.reach.elapsed) > PEER_WARNING_S:
-                self._seen[key] = math.inf
+            if self.reach.elapsed - self._answered_at.setdefault(key, self.reach.elapsed) > PEER_WARNING_S:
+                self._answered_at[key] = math.inf
                 why = "without the coordinator, this node will keep its workers only while they complete collectives"
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
 
     def _answered(self, job: str, node: str, age_s: float) -> None:
         group = next((group for group in self._groups if group.job == job), None)
         if group is not None:
-            self._seen[job, group.plan.attempt, node] = self.reach.elapsed
+            self._answered_at[job, group.plan.attempt, node] = self.reach.elapsed
             self.reach.answered(job, node, age_s, self._lease_s)

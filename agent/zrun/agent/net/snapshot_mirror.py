@@ -44,7 +44,7 @@ from zrun.core.ipc.snapshots import (
 )
 from zrun.wire.order import LaunchPlan
 
-_PIECE: Final = 16 << 20
+_PIECE_BYTES: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +230,7 @@ def sync_snapshots(
         candidates = [_read_original(memory, copy) for copy in unmirrored]
         originals = [original for original in candidates if original is not None]
         if newest:
-            _forget(files, {*source.ranks, *own})
+            _free_other_ranks(files, {*source.ranks, *own})
 
         if originals:
             # The size of each rank's mirror: that of its new snapshot, or else what its slots hold now.
@@ -318,7 +318,7 @@ def _copy(memory: PeerMemory, original: _Original, path: str, limits: _CopyLimit
 
 def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _CopyLimits) -> None:
     """The mirror is sealed last, and only if the original still is, so a partial copy is never valid."""
-    buffer = memoryview(bytearray(min(_PIECE, original.size)))
+    buffer = memoryview(bytearray(min(_PIECE_BYTES, original.size)))
     for start, end in original.ranges():
         file.seek(start)
         while (at := file.tell()) < end:
@@ -335,7 +335,7 @@ def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _
     file.write(original.trailer())
 
 
-def _forget(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:
+def _free_other_ranks(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:
     """Free the snapshots of ranks that have moved to other nodes."""
     for rank, kinds in files.items():
         if rank not in wanted:

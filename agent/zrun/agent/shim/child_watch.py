@@ -60,10 +60,10 @@ class ChildWatch:
     ) -> None:
         self._selector = selector
         self._send = send
-        self._reaped = reaped
+        self._before_reap = reaped
         self._watched: dict[int, WatchedProcess] = {}
         self._expecting: ExpectedRanks | None = None
-        self._has_status = kernel_tables.reports_exit_status()
+        self._proc_shows_exit_status = kernel_tables.reports_exit_status()
         self.woken_unix = time.time()
         """When the shim last woke up, which is closer to an exit than the time of its report."""
 
@@ -149,7 +149,7 @@ class ChildWatch:
                 ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if ended is None:
                     return
-                self._reaped(ended.si_pid)
+                self._before_reap(ended.si_pid)
                 pid, status = os.waitpid(ended.si_pid, os.WNOHANG)
             except ChildProcessError:
                 return
@@ -213,7 +213,7 @@ class ChildWatch:
             if stat is None or stat.started != watched.proc.started:
                 self._ended(watched, None)
             elif not stat.alive and stat.ppid != os.getpid():
-                self._ended(watched, stat.exit_status if self._has_status else None, stat.ppid)
+                self._ended(watched, stat.exit_status if self._proc_shows_exit_status else None, stat.ppid)
 
     def _ended(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
         if watched.pidfd is not None:

@@ -29,7 +29,7 @@ SOCKET_DIRS: Final = re.compile(r"(?:pymp-|torch-shm-dir-)[^/]+")
 TEMP: Final = Path("/tmp")  # noqa: S108 - the default when TMPDIR is unset
 SEGMENT: Final = "shared memory"
 FOLDER: Final = "temporary folder"
-CLOCKS_S: Final = 1.0
+CLOCK_TOLERANCE_S: Final = 1.0
 """Tolerance between the kernel's coarse clock and its tick count since boot."""
 
 
@@ -56,14 +56,14 @@ class Leftovers:
     """
 
     def __init__(self, shm: Path, since: float, seen: Mapping[int, int], waiting: Callable[[], None]) -> None:
-        self._waiting = waiting
+        self._keep_alive = waiting
         self._shm = shm
         self._temps = [TEMP]
         self._since = since
-        self._seen = seen
-        self._ours: dict[Key, str] = {}
+        self._start_times = seen
+        self._claimed: dict[Key, str] = {}
         """The claimed resources, each with its kind: SEGMENT or FOLDER."""
-        self._before: set[Key | None] = set()
+        self._baseline: set[Key | None] = set()
         """The files that existed at the last baseline, which `scan` never claims."""
         self._examined: dict[Key, int] = {}
         """How many scans have met each unclaimed path. Its owner is sought at the 1st, 2nd, 4th, 8th and so on."""
@@ -71,7 +71,7 @@ class Leftovers:
     def reset_baseline(self, now: float) -> None:
         """Take a baseline after cleanup: nothing that exists now belongs to the job."""
         self._since = now
-        self._before = {_key(path) for folder in (self._shm, *self._temps) for path in list_or_empty(folder)}
+        self._baseline = {_key(path) for folder in (self._shm, *self._temps) for path in list_or_empty(folder)}
         self._examined.clear()
 
     def add_temp_dir(self, temp: Path) -> None:
@@ -85,7 +85,7 @@ class Leftovers:
             key = _key(path)
             is_segment = path.parent == self._shm
             if key is not None and key.inode == note.inode and (is_segment or SOCKET_DIRS.fullmatch(path.name)):
-                self._ours[key] = SEGMENT if is_segment else FOLDER
+                self._claimed[key] = SEGMENT if is_segment else FOLDER
 
     def scan(self, procs: Collection[Proc], *, closely: bool = False) -> None:
         """Claim the resources that the live `procs` are using.
@@ -101,36 +101,36 @@ class Leftovers:
             return
 
         for proc in procs:
-            self._waiting()
+            self._keep_alive()
             if unclaimed:
                 for file_id in kernel_tables.shared_writable(proc.pid):
                     if file_id in unclaimed:
-                        self._ours[unclaimed[file_id]] = SEGMENT
+                        self._claimed[unclaimed[file_id]] = SEGMENT
             if sockets:
                 for inode in procfs.sockets_of(proc.pid):
                     if inode in sockets:
-                        self._ours[sockets[inode]] = FOLDER
+                        self._claimed[sockets[inode]] = FOLDER
 
     def sweep(self) -> tuple[list[str], list[str]]:
         """Clean up after all job processes have exited. Return descriptions of what was and was not removed."""
         for path in [*list_or_empty(self._shm), *(entry for temp in self._temps for entry in list_or_empty(temp))]:
             self._claim_by_name(path)
-        claimed = {key: kind for key, kind in self._ours.items() if self._is_removable(key)}
-        in_use = kernel_tables.find_in_use((key.file_id for key in claimed), self._waiting) if claimed else set()
+        claimed = {key: kind for key, kind in self._claimed.items() if self._is_removable(key)}
+        in_use = kernel_tables.find_in_use((key.file_id for key in claimed), self._keep_alive) if claimed else set()
 
         removed: list[str] = []
         unremovable: list[str] = []
         for key, kind in claimed.items():
             if key.file_id not in in_use:
                 _remove(Path(key.path), kind, removed, unremovable)
-        self._ours = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
+        self._claimed = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
         removed += self._sweep_system_v()
         return removed, unremovable
 
     def _unclaimed(self, path: Path, *, closely: bool) -> Key | None:
         """Return the key of an unclaimed path that is due for a check. Backs off exponentially unless `closely`."""
         key = _key(path)
-        if key is None or key in self._ours or key in self._before or not self._is_young(path):
+        if key is None or key in self._claimed or key in self._baseline or not self._is_young(path):
             return None
         times = self._examined[key] = self._examined.get(key, 0) + 1
         is_power_of_two = times & (times - 1) == 0
@@ -140,23 +140,25 @@ class Leftovers:
         named = NAMED_BY_PID.match(path.name)
         key = _key(path) if named else None
         if named and key is not None and self._made_by(int(named[1]), kernel_tables.creation_time(path)):
-            self._ours.setdefault(key, SEGMENT if path.parent == self._shm else FOLDER)
+            self._claimed.setdefault(key, SEGMENT if path.parent == self._shm else FOLDER)
 
     def _made_by(self, pid: int, at: float) -> bool:
         """Whether `pid` belonged to the job at time `at`."""
-        started = self._seen.get(pid)
-        if started is None or at < procfs.unix_start(started) - CLOCKS_S:
+        started = self._start_times.get(pid)
+        if started is None or at < procfs.unix_start(started) - CLOCK_TOLERANCE_S:
             return False
         current = procfs.read_stat(pid)
         # If another process has the pid now, the time must lie before that process's start.
-        return current is None or current.started == started or at < procfs.unix_start(current.started) - CLOCKS_S
+        return (
+            current is None or current.started == started or at < procfs.unix_start(current.started) - CLOCK_TOLERANCE_S
+        )
 
     def _is_removable(self, key: Key) -> bool:
         path = Path(key.path)
         return _key(path) == key and self._is_young(path)
 
     def _is_young(self, path: Path) -> bool:
-        return kernel_tables.creation_time(path) >= self._since - CLOCKS_S
+        return kernel_tables.creation_time(path) >= self._since - CLOCK_TOLERANCE_S
 
     def _sweep_system_v(self) -> list[str]:
         removed = []

@@ -43,7 +43,7 @@ class _Stream:
         self.source = source
         self._terminal = terminal
         """The descriptor of the user's terminal, whose size this stream follows. It is None for a pipe."""
-        self._size = b""
+        self._window_size = b""
         self._slot: int | None = None
         """The file in which the rank leaves a step marker instead of writing it to the pipe."""
         self._marker = b""
@@ -98,8 +98,8 @@ class _Stream:
     def follow_size(self) -> None:
         if self._terminal is not None:
             with contextlib.suppress(OSError):  # the terminal was closed
-                if (size := fcntl.ioctl(self._terminal, termios.TIOCGWINSZ, bytes(8))) != self._size:
-                    self._size = size
+                if (size := fcntl.ioctl(self._terminal, termios.TIOCGWINSZ, bytes(8))) != self._window_size:
+                    self._window_size = size
                     fcntl.ioctl(self.outlet, termios.TIOCSWINSZ, size)
 
     def read(self) -> bytes:
@@ -168,7 +168,7 @@ class OutputRelay:
         self._streams: dict[int, _Stream] = {}
         self._lock = threading.Lock()
         self._readable = select.epoll()
-        self._reported = False
+        self._loss_reported = False
         """Whether `take_loss` has returned a loss in this attempt."""
         threading.Thread(target=self._run, name="output", daemon=True).start()
 
@@ -230,7 +230,7 @@ class OutputRelay:
                 if announce:
                     self._link.send(stream.source, b"")
             self._streams = {}
-            self._reported = False
+            self._loss_reported = False
 
     def close(self) -> None:
         self.close_streams()
@@ -240,9 +240,9 @@ class OutputRelay:
     def take_loss(self) -> str:
         """Return why a spool has lost output, once per attempt, or ""."""
         error = next((stream.error for stream in self._streams.values() if stream.error), "")
-        if self._reported or not error:
+        if self._loss_reported or not error:
             return ""
-        self._reported = True
+        self._loss_reported = True
         return error
 
     def _run(self) -> None:

@@ -39,7 +39,7 @@ HURRY_S: Final = 0.2
 QUICK_S: Final = 0.005
 STRAYS_S: Final = 5.0
 WITH_CGROUP: Final = "cgroup"
-WITHOUT: Final = "session and mark"
+WITHOUT_CGROUP: Final = "session and mark"
 
 
 def should_give_up(states: Iterable[str], waited_s: float) -> bool:
@@ -73,7 +73,7 @@ class ProcessTree:
     def __init__(
         self, job: str, boot: str, shm: Path, lock: ShimLock, holder: Proc, waiting: Callable[[], None]
     ) -> None:
-        self._waiting = waiting
+        self._keep_alive = waiting
         self._job = job
         self._boot = boot
         self._shm = shm
@@ -91,10 +91,10 @@ class ProcessTree:
         self._spared = {os.getpid(), *procfs.ancestors(os.getpid())}
         self._marked: set[Proc] = set()
         """The processes that are known to have ZRUN_MARK, whose environment need not be read again."""
-        self._seen: dict[int, int] = {}
+        self._start_times: dict[int, int] = {}
         """Maps each pid to the start time of the latest process that had it. Its files may outlive it."""
-        self._leftovers = Leftovers(shm, inventory.since, self._seen, waiting)
-        self._written = ""
+        self._leftovers = Leftovers(shm, inventory.since, self._start_times, waiting)
+        self._stored_inventory = ""
         self._write()
         self.stuck: set[Proc] = set()
         """Processes that survived the last kill."""
@@ -109,7 +109,7 @@ class ProcessTree:
         self._inventory.cgroups = [str(group.folder) for group in self._groups]
         self._leftovers.reset_baseline(self._inventory.since)
         self._write()
-        return WITH_CGROUP if self._cgroup is not None else WITHOUT
+        return WITH_CGROUP if self._cgroup is not None else WITHOUT_CGROUP
 
     def close(self) -> None:
         """Remove the job's cgroups, and leave those that remain in the inventory for a successor."""
@@ -143,7 +143,7 @@ class ProcessTree:
     def reaped(self, pid: int) -> None:
         """Record an adopted orphan, which may exit before the next scan."""
         if (stat := procfs.read_stat(pid)) is not None:
-            self._seen[pid] = stat.started
+            self._start_times[pid] = stat.started
 
     def scan(self) -> None:
         """Record the current processes and resources while their owners can be determined. Called periodically."""
@@ -188,10 +188,10 @@ class ProcessTree:
         """Remember the processes, and return those that are not exempt."""
         for proc in procs:
             # Move the pid to the end, so that the pids that were seen longest ago are dropped first.
-            self._seen.pop(proc.pid, None)
-            self._seen[proc.pid] = proc.started
-        while len(self._seen) > MAX_TRACKED_PIDS:
-            del self._seen[next(iter(self._seen))]
+            self._start_times.pop(proc.pid, None)
+            self._start_times[proc.pid] = proc.started
+        while len(self._start_times) > MAX_TRACKED_PIDS:
+            del self._start_times[next(iter(self._start_times))]
         return {proc for proc in procs if proc.pid not in self._spared}
 
     def _own_folders(self, boot: str) -> list[Path]:
@@ -218,7 +218,7 @@ class ProcessTree:
             if not strays or time.monotonic() >= until:
                 return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
             time.sleep(10 * QUICK_S)
-            self._waiting()
+            self._keep_alive()
 
     def freed(self) -> bool:
         """Retry the unkillable processes and return whether any has exited."""
@@ -249,7 +249,7 @@ class ProcessTree:
             time.sleep(QUICK_S)
             watch.woken_unix = time.time()
             watch.turn(watch.all_pidfds())
-            self._waiting()
+            self._keep_alive()
 
     def _sweep(self) -> tuple[list[str], list[str]]:
         """Return (removed, remaining). zrun's own directories come first, because they list the other resources."""
@@ -265,6 +265,6 @@ class ProcessTree:
 
     def _write(self) -> None:
         """Store the inventory in the lock file, if it has changed."""
-        if (text := repr(self._inventory)) != self._written:
-            self._written = text
+        if (text := repr(self._inventory)) != self._stored_inventory:
+            self._stored_inventory = text
             self._lock.write(self._inventory)

@@ -74,7 +74,7 @@ class ChangedFiles:
 
         # For the set-up of a restart
         """The files whose change has been recorded since the latest state."""
-        self._earlier: list[dict[str, Any]] = []
+        self._earlier_changes: list[dict[str, Any]] = []
         """The ledger's changes from earlier attempts."""
         self._protected: set[Path] = set()
         """The paths that are copied before the set-up changes them."""
@@ -125,11 +125,11 @@ class ChangedFiles:
     def protect(self, training_id: str, attempt: int) -> None:
         """Guard the files of a training against the set-up. `attempt` is the last that has trained."""
         changes = (entry for entry in self._tracker.entries if entry["event"] == _CHANGED)
-        self._earlier = [entry for entry in changes if entry["training"] == training_id]
+        self._earlier_changes = [entry for entry in changes if entry["training"] == training_id]
         self._attempt = attempt
         rank = self._tracker.rank.rank
         logs = [entry for entry in self._tracker.entries if entry["event"] == LOG and entry["rank"] == rank]
-        self._protected = {Path(entry["path"]) for entry in self._earlier}
+        self._protected = {Path(entry["path"]) for entry in self._earlier_changes}
         self._protected |= {Path(entry["path"]).resolve() for entry in logs}
 
     def _preserve(self, root: Path) -> None:
@@ -161,14 +161,14 @@ class ChangedFiles:
 
     def resume(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
         """Watch the files that are ahead of the state of `step`. Call it after every rank's `put_back`."""
-        changes = (entry for entry in self._earlier if entry["at"] is not None)
+        changes = (entry for entry in self._earlier_changes if entry["at"] is not None)
         # A change `at` a later step is ahead. A change at `step` itself may have come before or after the state was
         # taken. It is ahead if the latest state before it, `after`, was already that of `step`.
         later = (entry for entry in changes if entry["at"] > step or entry["after"] >= step)
         for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
             path = Path(entry["path"])
             self._ahead[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))
-        self._earlier = []
+        self._earlier_changes = []
         self._refuse = refuse
         self._is_exempt = is_exempt
 

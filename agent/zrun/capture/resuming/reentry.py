@@ -132,7 +132,7 @@ class Reentry:
         """Checksums of the loaded weights and copies of the buffers, to notice or undo what the prologue does."""
         self._generators: dict[str, Any] = {}
         """The states of the global random generators, as they were loaded."""
-        self._edited: list[str] = []
+        self._edited_files: list[str] = []
         """The script's files that have been edited since the save."""
         self._has_restored_variables = False
         self._has_own_checkpoint = False
@@ -283,8 +283,10 @@ class Reentry:
                 importlib.import_module(name)
 
         source_digests = digest_sources(self._state.history)
-        self._edited = [file for file, digest in self._facts.sources.items() if source_digests.get(file) != digest]
-        self.was_edited = bool(self._edited)
+        self._edited_files = [
+            file for file, digest in self._facts.sources.items() if source_digests.get(file) != digest
+        ]
+        self.was_edited = bool(self._edited_files)
         self._risks_at_load = self._host.rank.count_risks()
         self._prologue_files.begin()
 
@@ -439,8 +441,8 @@ class Reentry:
         if paths and self._host.rank.rank == 0:
             names = format_list(paths, 8)
             self._host.rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {hint}")
-        if (self._edited or sources.was_edited()) and self._host.rank.rank == 0:
-            files = format_list(self._edited, 3) if self._edited else "a file of settings"
+        if (self._edited_files or sources.was_edited()) and self._host.rank.rank == 0:
+            files = format_list(self._edited_files, 3) if self._edited_files else "a file of settings"
             effect = "the resume gives all variables and optimizer settings their saved values"
             self._host.rank.warn(f"{files} was edited, but {effect}. {hint}")
 

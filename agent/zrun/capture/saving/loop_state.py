@@ -113,7 +113,7 @@ class LoopState:
         self._inherited = inherited
         """The environment variables with which the script was started."""
 
-        self._place: tuple[FrameType, Feeders] | None = None
+        self._safe_point: tuple[FrameType, Feeders] | None = None
         self._taken: dict[str, Any] | None = None
         self._is_fed = False
         """The step loop's header reads from a DataLoader."""
@@ -131,13 +131,13 @@ class LoopState:
         if self._is_fed and not is_fed:
             return False
         self._is_fed = is_fed
-        self._place = frame, feeders
+        self._safe_point = frame, feeders
         stack = self._nest.own.frames(frame)
         self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
         return True
 
     def leave(self) -> None:
-        self._place = None
+        self._safe_point = None
         self._taken = None
 
     def _feeding(self, frame: FrameType) -> list[LoopPass]:
@@ -154,9 +154,9 @@ class LoopState:
 
         It is empty elsewhere than at the top of the loop, where it is only measured.
         """
-        if self._place is not None and self._taken is None:
+        if self._safe_point is not None and self._taken is None:
             try:
-                self._taken = self._take(*self._place)
+                self._taken = self._take(*self._safe_point)
             except RefusalError as refusal:
                 self.refusal = RefusalError(refusal.reason)  # without the traceback, which holds the script's objects
                 raise

@@ -65,12 +65,12 @@ class LoopSaver(Saver, DiskPolicy):
         self._saver = self._sequence.saver
         self._ranks = self._sequence.open()
 
-        self._id = ""
+        self._training_id = ""
         self._has_arrived = False
         """All ranks are at the top of the step loop."""
         self._snapshot_delay: EverySeconds | None = None
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
-        self._began = time.monotonic(), self._training.step
+        self._start_time_and_step = time.monotonic(), self._training.step
 
         self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
         self._seen_saves = 0
@@ -83,8 +83,8 @@ class LoopSaver(Saver, DiskPolicy):
     def start(self, components: TrainState, training: str) -> None:
         """Join the Training's savers, after the StateSaver has adopted or restored the components. Collective."""
         sequence = self._sequence
-        self._id = training
-        self._began = time.monotonic(), self._training.step
+        self._training_id = training
+        self._start_time_and_step = time.monotonic(), self._training.step
         sequence.cache.training_begins(components, sequence.settings.keep_last)
         self._saver.start_snapshots(None)
         self._saver.policy = self
@@ -134,10 +134,10 @@ class LoopSaver(Saver, DiskPolicy):
     def arrive(self, *, can_save: bool) -> None:
         """Agree on whether this step can be saved. Collective."""
         self._has_arrived = not self._ranks.on_any_rank(not can_save)
-        began_at, first_step = self._began
+        began_at, first_step = self._start_time_and_step
         step_s = (time.monotonic() - began_at) / max(1, self._training.step - first_step)
         self._sequence.values = {
-            "training": self._id,
+            "training": self._training_id,
             "attempt": self._rank.attempt,
             "step": self._training.step,
             "position": {"outermost": self._state.marks[:1], "step_s": step_s},

@@ -201,7 +201,7 @@ class Passes:
         """During a resume, it is called before each read, with the iterator and its pass."""
         self._rank = rank
         self._guard = Guard.calling(self._fail)
-        self._all: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
+        self._live_passes: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
         """The passes that are alive, in the order of their beginnings."""
         self._count = 0
         self._is_restoring = False
@@ -230,7 +230,7 @@ class Passes:
         iterator = original(loader)
         if loop_pass is not None:
             self._count += 1
-            self._all[self._count] = loop_pass
+            self._live_passes[self._count] = loop_pass
         if hasattr(iterator, "__dict__") and not self._is_restoring:
             vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
@@ -275,7 +275,7 @@ class Passes:
 
     def under_way(self) -> list[LoopPass]:
         """Return the passes that have not ended, in the order of their beginnings."""
-        return [loop_pass for loop_pass in self._all.values() if not loop_pass.has_ended]
+        return [loop_pass for loop_pass in self._live_passes.values() if not loop_pass.has_ended]
 
     # Saving
 
@@ -367,12 +367,12 @@ class Passes:
         elif iterator is not successor:
             loop_pass.successor = successor
         self._count += 1
-        self._all[self._count] = loop_pass
+        self._live_passes[self._count] = loop_pass
         vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
 
     def end_serving(self) -> None:
-        for loop_pass in self._all.values():
+        for loop_pass in self._live_passes.values():
             loop_pass.unserved = 0
             loop_pass.recent.clear()
 

@@ -102,14 +102,14 @@ class Tracer:
         self._frame: FrameType | None = None
         self._displaced: Any = None
         """The frame's previous `f_trace`."""
-        self._header = range(0)
-        self._lines = range(0)
+        self._header_lines = range(0)
+        self._loop_lines = range(0)
         self._feeders: Feeders | None = None
         """It is set once the trace has come to the loop's header."""
         self._pid = os.getpid()
         # Each access to a method makes a new object. These two are kept, so that `is` can recognize them.
-        self._global = self._on_call
-        self._local = self._on_event
+        self._global_trace = self._on_call
+        self._frame_trace = self._on_event
 
     @property
     def is_armed(self) -> bool:
@@ -118,23 +118,23 @@ class Tracer:
     @property
     def was_displaced(self) -> bool:
         """Whether a debugger has taken over since `arm`."""
-        return self.is_armed and sys.gettrace() is not self._global
+        return self.is_armed and sys.gettrace() is not self._global_trace
 
     def arm(self, frame: FrameType, loop: syntax.Loop) -> None:
         """Begin the trace. No other trace function may be set."""
         self._frame = frame
         self._has_raised = False
-        self._header = syntax.header_lines(loop)
-        self._lines = range(loop.lineno, syntax.last_line(loop.body[-1]) + 1)
+        self._header_lines = syntax.header_lines(loop)
+        self._loop_lines = range(loop.lineno, syntax.last_line(loop.body[-1]) + 1)
         self._displaced = frame.f_trace
-        frame.f_trace = self._local
-        sys.settrace(self._global)
+        frame.f_trace = self._frame_trace
+        sys.settrace(self._global_trace)
 
     def disarm(self) -> None:
         """End the trace without a call of `arrived`. Call it in the traced thread."""
-        if sys.gettrace() is self._global:
+        if sys.gettrace() is self._global_trace:
             sys.settrace(None)
-        if self._frame is not None and self._frame.f_trace is self._local:
+        if self._frame is not None and self._frame.f_trace is self._frame_trace:
             self._frame.f_trace = self._displaced
         self._frame = None
         self._displaced = None
@@ -153,9 +153,9 @@ class Tracer:
         if event == "exception":
             # `argument` is (type, value, traceback). StopIteration is only the normal end of an iterator.
             self._has_raised |= not issubclass(argument[0], StopIteration)
-        elif event == "return" or (event == "line" and frame.f_lineno not in self._lines):
+        elif event == "return" or (event == "line" and frame.f_lineno not in self._loop_lines):
             self._end(None)
-        elif event == "line" and frame.f_lineno in self._header:
+        elif event == "line" and frame.f_lineno in self._header_lines:
             self._feeders = self._feeders or Feeders(frame)
         elif event == "line" and self._feeders is not None:
             self._end(frame)

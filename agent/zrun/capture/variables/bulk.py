@@ -29,7 +29,7 @@ _CHUNK: Final = 512
 _MAX_DEPTH: Final = 16
 _BYTES_PER_S: Final = 2e9
 _CHEAP_S: Final = 0.02
-_VERSION: Final = 2
+_MARSHAL_VERSION: Final = 2
 """The newest format of marshal whose bytes do not depend on reference counts. Nothing is ever loaded from them."""
 
 
@@ -49,12 +49,12 @@ class Digests:
     changed: set[str] = field(default_factory=set)
     cost_s: float = 0.0
     """The estimated time to read all values that `begin` has seen."""
-    _samples: dict[str, int] = field(default_factory=dict)
-    _wholes: dict[str, str] = field(default_factory=dict)
+    _sample_digests: dict[str, int] = field(default_factory=dict)
+    _whole_digests: dict[str, str] = field(default_factory=dict)
 
     def begin(self, path: str, value: Any) -> None:
         """Note a value as it is in the first step."""
-        self._samples[path] = _digest_sample(value)
+        self._sample_digests[path] = _digest_sample(value)
         if isinstance(value, torch.Tensor):
             cost_s = value.nbytes / _BYTES_PER_S
         elif isinstance(value, (str, bytes)):
@@ -64,13 +64,13 @@ class Digests:
             cost_s = min(_time_first_items(value), _time_first_items(value)) * max(1, len(value) / _CHUNK)
         self.cost_s += cost_s
         if self.cost_s < _CHEAP_S:
-            self._wholes[path] = digest(value)
+            self._whole_digests[path] = digest(value)
 
     def if_unchanged(self, path: str, value: Any) -> str | None:
         """Return the digest of an unchanged value. Otherwise add its path to `changed`, and return None."""
-        if path not in self.changed and self._samples.get(path) == _digest_sample(value):
+        if path not in self.changed and self._sample_digests.get(path) == _digest_sample(value):
             whole = digest(value)
-            if self._wholes.setdefault(path, whole) == whole:
+            if self._whole_digests.setdefault(path, whole) == whole:
                 return whole
         self.changed.add(path)
         return None
@@ -137,9 +137,9 @@ def _digest_sample(value: Any) -> int:
 def _to_bytes(chunk: Any) -> bytes:
     """Serialize a chunk. If marshal rejects one of its objects, convert them all to plain data first."""
     try:
-        return marshal.dumps(chunk, _VERSION)
+        return marshal.dumps(chunk, _MARSHAL_VERSION)
     except ValueError:
-        return marshal.dumps([as_data(item) for item in chunk], _VERSION)
+        return marshal.dumps([as_data(item) for item in chunk], _MARSHAL_VERSION)
 
 
 def as_data(value: Any, depth: int = _MAX_DEPTH) -> Any:

@@ -45,11 +45,11 @@ class GraphComparison:
         self._was_edited = was_edited
         self._values: dict[int, Any] = {}
         """The live value of each node, by the node's index."""
-        self._nodes: dict[int, int] = {}
+        self._node_indexes: dict[int, int] = {}
         """The index of each live value's node, by the value's id."""
         self._addresses: dict[int, int] = {}
         """The address of each live value with memory, by its id."""
-        self._waiting: list[int] = []
+        self._queue: list[int] = []
         """The indexes of the paired nodes, in the order in which they are compared."""
 
     def compare(self, scopes: list[Scope]) -> list[tuple[str, str]]:
@@ -57,7 +57,7 @@ class GraphComparison:
         live = {scope.name: scope for scope in scopes}
         for name, index in self._graph.scopes.items():
             self._match([index], live.get(name, MISSING), name)
-        for index in self._waiting:  # grows during the iteration
+        for index in self._queue:  # grows during the iteration
             node = self._graph.nodes[index]
             try:
                 problem = self._compare(node, self._values[index])
@@ -84,14 +84,14 @@ class GraphComparison:
     def _match_node(self, index: int, value: Any, path: str) -> None:
         if index not in self._values and self._is_free(index, value):
             self._values[index] = value
-            self._nodes[id(value)] = index
-            self._waiting.append(index)
+            self._node_indexes[id(value)] = index
+            self._queue.append(index)
         elif self._values.get(index, MISSING) is not value and not self._is_like(index, value):
             self.differences.append((path, "is not the object that it was"))
 
     def _is_free(self, index: int, value: Any) -> bool:
         """Return whether the value may be paired with this node. Normally an object belongs to one node only."""
-        return id(value) not in self._nodes or self._has_no_identity(index)
+        return id(value) not in self._node_indexes or self._has_no_identity(index)
 
     def _has_no_identity(self, index: int) -> bool:
         """Return whether any equal object will do for this node, as for a text or a closed file."""
@@ -177,7 +177,7 @@ class GraphComparison:
             # After `row = dataset[5]`, `row` is a part of `dataset`. The same nodes must be parts now as at the save.
             if node["kind"] in DIGESTED:
                 saved = {part for part, _ in node.get("parts", ()) if part in self._values}
-                moved = saved ^ {part for part, _ in parts.find(value, self._nodes)}
+                moved = saved ^ {part for part, _ in parts.find(value, self._node_indexes)}
                 paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
                 self.differences += [(path, f"does not share what it did with {node['path']}") for path in paths]
             elif "within" in node and node["within"][0] in self._values:

@@ -101,7 +101,7 @@ class GraphRestorer:
         self._final = final
         self._paired: dict[int, tuple[Any, View]] = {}
         """The live value of each paired node and its view, by the node's index."""
-        self._taken = set(map(id, held.values()))
+        self._paired_ids = set(map(id, held.values()))
         """The ids of the live values that no further node may be paired with."""
         self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
         """The only value that each part of unchanged data may be paired with, once that data has been found."""
@@ -140,7 +140,7 @@ class GraphRestorer:
         self._fill_all()
 
     def has_paired(self, value: Any) -> bool:
-        return id(value) in self._taken
+        return id(value) in self._paired_ids
 
     # Pairing
 
@@ -154,7 +154,12 @@ class GraphRestorer:
     def _pair(self, index: int, value: Any) -> bool:
         """Pair a node with a live value, if both are free and fit each other. Return whether that was done."""
         node = self._nodes[index]
-        if index in self._paired or value is MISSING or id(value) in self._taken or atoms.encode(value) is not MISSING:
+        if (
+            index in self._paired
+            or value is MISSING
+            or id(value) in self._paired_ids
+            or atoms.encode(value) is not MISSING
+        ):
             return False
         # A part of large data may be paired only with the very object that is inside that data.
         if self._parts.get(index, value) is not value:
@@ -181,7 +186,7 @@ class GraphRestorer:
             view = self._advance(value, node)
 
         self._paired[index] = value, view
-        self._taken.add(id(value))
+        self._paired_ids.add(id(value))
         if saved_parts := node.get("parts"):
             live = parts.follow(value, (route for _, route in saved_parts))
             self._parts.update(zip((part for part, _ in saved_parts), live, strict=True))

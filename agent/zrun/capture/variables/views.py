@@ -311,7 +311,7 @@ class _SetMembers:
         self._held = held
         self._holders = [id(members)]
         """The values through which the current one was reached."""
-        self._left = _MAX_IN_SET
+        self._visits_left = _MAX_IN_SET
         """How many more values may be visited before the set counts as too large."""
 
     def describe(self, member: Any) -> str:
@@ -334,8 +334,8 @@ class _SetMembers:
             return self._held[id(value)]
         if id(value) in self._holders:
             return f"holder {self._holders.index(id(value))}"
-        self._left -= 1
-        if self._left < 0 or len(self._holders) > _MAX_DEPTH_IN_SET:
+        self._visits_left -= 1
+        if self._visits_left < 0 or len(self._holders) > _MAX_DEPTH_IN_SET:
             raise bulk.NotDataError
         self._holders.append(id(value))
         digest = bulk.digest(self._contents(value))
