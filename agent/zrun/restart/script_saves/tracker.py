@@ -231,6 +231,8 @@ class Tracker:
             self._make_folder(staging.final_name(target))
         self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
+        if _is_occupied_folder(target):  # the rename is bound to fail, so the files stay where they are
+            return
 
         for file in files_of(source):
             path = staging.final_name(file)
@@ -454,3 +456,10 @@ class Tracker:
             self._announced.add(fate)
             self.rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
         return backup
+
+
+def _is_occupied_folder(path: Path) -> bool:
+    try:
+        return path.is_dir() and not path.is_symlink() and any(path.iterdir())
+    except OSError:
+        return False

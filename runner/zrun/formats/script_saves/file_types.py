@@ -128,8 +128,12 @@ def _has_its_end(path: Path) -> bool:
         return reads.exists(path.with_name(".metadata"))
     with path.open("rb") as file:
         magic = file.read(2)
-    # torch.save writes a zip archive, which starts with these bytes.
-    return reads.is_complete_zip(path) if magic == b"PK" else bool(magic)
+    if magic != b"PK":  # torch.save writes a zip archive, which starts with these bytes
+        return bool(magic)
+
+    from zrun.formats.script_saves.torch_archive import lacks_records  # imports zipfile, which slows a rank's start
+
+    return reads.is_complete_zip(path) and not lacks_records(path)
 
 
 def is_complete_safetensors(path: Path) -> bool:

@@ -134,5 +134,10 @@ class ResumeEvidence:
     def find_ignored_checkpoint(self) -> Path | None:
         """Return the newest checkpoint that the script could have read. A copy of the best model comes last."""
         # A file that has left `earlier` was there until this attempt replaced or deleted it.
-        paths = [path for path in reversed(self.checkpoints) if path not in self._earlier or path.exists()]
+        paths = [path for path in reversed(self.checkpoints) if path not in self._earlier or _is_usable(path)]
         return min(paths, key=saves.named_best, default=None)
+
+
+def _is_usable(path: Path) -> bool:
+    """A script is right to ignore the temporary file of a save that has failed."""
+    return file_types.is_complete(path) if file_types.is_temporary(path) else path.exists()

@@ -1,0 +1,60 @@
+"""Recognizes the file of a `torch.save` that has raised midway. Unpickles nothing.
+
+torch closes its zip archive even after an error, so the file's end proves nothing. The archive is incomplete if it
+lacks its pickle, or a tensor that the pickle refers to. Its records are in one folder, and are written in this order:
+
+    data.pkl                          the saved value, with a reference in place of each tensor's storage
+    data/0, data/1, ...               the storages, each named by its *key*
+    version, .data/serialization_id   added when the archive is closed
+"""
+
+import pickletools
+import zipfile
+from collections import deque
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+_SERIALIZATION_ID: Final = ".data/serialization_id"
+_CLOSING_RECORDS: Final = {"version", "byteorder", _SERIALIZATION_ID}
+_MAX_PICKLE_BYTES: Final = 4 << 20
+"""Enough for tens of thousands of tensors. A larger pickle takes too long to check."""
+
+
+def lacks_records(path: Path) -> bool:
+    """Return True if torch has written this archive and certainly cannot load it. Raises OSError."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            return _lacks_records(archive)
+    except OSError:
+        raise
+    except Exception:  # torch loads some archives that Python refuses, such as those without checksums
+        return False
+
+
+def _lacks_records(archive: zipfile.ZipFile) -> bool:
+    records = {record.filename.partition("/")[2]: record for record in archive.infolist()}
+    if _SERIALIZATION_ID not in records:
+        return False
+    if "data.pkl" not in records:  # torch.export and torch.package write other records instead
+        return records.keys() <= _CLOSING_RECORDS
+    if records["data.pkl"].file_size > _MAX_PICKLE_BYTES:
+        return False
+
+    absent_key = next(str(number) for number in count() if f"data/{number}" not in records)
+    return _refers_to(archive.read(records["data.pkl"]), absent_key)
+
+
+def _refers_to(pickled: bytes, key: str) -> bool:
+    """Whether a pickle of torch's default protocol has the reference `("storage", type, key, device, size)`."""
+    # Parsing is slow, and the pickle of a complete archive rarely has this string at all.
+    if len(key).to_bytes(4, "little") + key.encode() not in pickled:
+        return False
+
+    arguments: deque[object] = deque(maxlen=4)  # at a reference: those of the key, device, size and tuple
+    for opcode, argument, _ in pickletools.genops(pickled):
+        if opcode.name == "BINPERSID" and arguments[0] == key:
+            return True
+        if opcode.name not in {"BINPUT", "LONG_BINPUT"}:  # these only remember the preceding value
+            arguments.append(argument)
+    return False
