@@ -99,10 +99,12 @@ def check_resume_steps(story, run):
             known = None if _start_is_unknown(story, run, attempt["attempt"]) else truth
             assert (attempt["resumed_step"], attempt["first_step"]) == (known, truth + 1), attempt
             assert attempt["resume_verified"] is not False
-    for attempt, last in re.findall(r"attempt (\d+): \w+, (?:steps \d+-(\d+)|no step)", run.console):
+    for attempt, last in re.findall(r"attempt (\d+): \w+, (?:(?:steps \d+-|step )(\d+)|no step)", run.console):
         assert int(last or 0) in _reached(run, int(attempt)), f"attempt {attempt} did not end after step {last}"
     printed = re.findall(r"attempt (\d+)(?: resumed at|: .*, from) step (\d+)", run.console)
-    printed += [(one, int(first) - 1) for one, first in re.findall(r"attempt (\d+) began at step (\d+)", run.console)]
+    printed += [
+        (attempt, int(first) - 1) for attempt, first in re.findall(r"attempt (\d+) began at step (\d+)", run.console)
+    ]
     assert bool(printed) == bool(run.faults)
     resumed = {fault.attempt + 1 for fault in run.faults if _resumed_at(run, fault.attempt + 1) is not None}
     assert resumed <= {int(attempt) for attempt, _ in printed}, "the console does not say where an attempt began"
@@ -111,11 +113,15 @@ def check_resume_steps(story, run):
 
 
 def check_incidents(story, run):
-    incidents = [one for one in run.job.verdict["incidents"] if not one["suspicion"]]
+    incidents = [incident for incident in run.job.verdict["incidents"] if not incident["suspicion"]]
     faults = {fault.attempt: fault for fault in run.faults}
-    blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
-    blameworthy = [one for one in run.faults if one.rank is not None]
-    expected = [(one.attempt, one.rank, CLASSES[one.kind]) for one in blameworthy]
+    blamed = [
+        (incident["attempt"], incident["rank"], incident["class"])
+        for incident in incidents
+        if incident["rank"] is not None
+    ]
+    blameworthy = [fault for fault in run.faults if fault.rank is not None]
+    expected = [(fault.attempt, fault.rank, CLASSES[fault.kind]) for fault in blameworthy]
     assert blamed == expected
     named = re.findall(r"RECOVERING: .*?\brank (\d+)", run.console)
     fatal = {failure.attempt for failure in run.failures}
@@ -160,7 +166,9 @@ def check_nodes(run):
     """A lost node alone is blamed, and the others keep their snapshots. A preemption of all is no survived fault."""
     verdict = run.job.verdict
     for fault in (fault for fault in run.faults if fault.kind == "node"):
-        (incident,) = [one for one in verdict["incidents"] if one["attempt"] == fault.attempt and not one["suspicion"]]
+        (incident,) = [
+            entry for entry in verdict["incidents"] if entry["attempt"] == fault.attempt and not entry["suspicion"]
+        ]
         assert re.fullmatch(rf"node {fault.node}-[^ ,]+ was lost", incident["headline"]), incident
         assert verdict["attempts"][fault.attempt]["resumed_from"]["tier"] == "peer"
     assert not re.search(r"survived .*preemption|meanwhile$", run.console, re.MULTILINE)
@@ -200,10 +208,10 @@ def check_watched(run):
     for (attempt, rank), record in run.records.items():
         logged = []
         for line in run.log_lines(attempt, rank):
-            if found := re.search(r"trained step (\d+) on (.*)", line["msg"]):
-                assert line["step"] == int(found[1]), line
+            if match := re.search(r"trained step (\d+) on (.*)", line["msg"]):
+                assert line["step"] == int(match[1]), line
                 assert line["batch"], line
-                ids[rank, line["step"], found[2]].add(line["batch"])
+                ids[rank, line["step"], match[2]].add(line["batch"])
                 logged.append(line["step"])
         completed = record.values("completed")
         assert logged == completed[: len(logged)]

@@ -70,3 +70,15 @@ def test_a_log_and_evidence_are_named_only_if_they_exist(tmp_path):
 def test_an_incident_between_two_steps_names_the_finished_one():
     incident = failed_with("x")["incidents"][0] | {"step": 31, "after_step": 30}
     assert "  at        after step 30" in format_cause(incident)
+
+
+def test_a_single_step_is_no_range():
+    attempt = {"attempt": 1, "outcome": "fault", "first_step": 1, "completed_step": 1}
+    assert "  attempts  attempt 1: fault, step 1" in format_verdict(failed_with("x", attempts=[attempt]), "/run")
+
+
+def test_a_step_and_a_message_of_different_attempts_are_told_apart():
+    first = failed_with("no checkpoint-10")["incidents"][0] | {"after_step": 10}
+    last = failed_with("no checkpoint-20")["incidents"][0] | {"id": 2, "attempt": 2, "first_incident": 1}
+    lines = format_verdict(failed_with("", incident=2, incidents=[first, last]), "/run")
+    assert lines[1] == "  after     step 10, in attempt 1; the message above is from attempt 2"

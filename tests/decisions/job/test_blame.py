@@ -39,6 +39,10 @@ def both(step, **facts):
     return [error(step, rank, **facts) for rank in (0, 1)]
 
 
+def in_save(step):
+    return alone(step + 1, after_step=step, phase="save", batch=None, data=None, epoch={"place": step, "since": 1})
+
+
 def full_gpu(step, allocated=78, ranks=(1,), **facts):
     facts |= {"exception": "torch.OutOfMemoryError", "message": FULL_GPU.format(allocated)}
     return [replace(error(step, rank, **facts), kind=FailureKind.OOM) for rank in ranks]
@@ -95,6 +99,8 @@ FAILS = {
     "step 1": ([both(1)], "ranks 0-1 had the same error on different data"),
     "step 1, and one rank reports each time": ([alone(1), alone(1, rank=0)], "probably a bug"),
     "one rank is ended before it reports": ([both(5), alone(5)], "on different data"),
+    "an epoch's end": ([both(11, after_step=10, data=None)] * 2, "the same error outside a step"),
+    "two saves of one epoch": ([in_save(10), in_save(20)], "10 steps later, so each restart only postpones it"),
     "the short batch": ([both(10, usual_size=8), both(10)], "short last batch"),
     "one place of two epochs": ([alone(5), alone(15)], "at the same place in its epoch"),
     "the next batch fills the GPU too": ([full_gpu(5)] * 2 + [full_gpu(6, where="model.py:3")], "not just one batch"),

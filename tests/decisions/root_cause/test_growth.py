@@ -38,3 +38,20 @@ def test_a_lack_of_files_without_a_trend_gives_the_limit_and_blames_no_line():
     incident = fail_twice(replace(FAILURE, batch=None, open_files_limit=1024)).incidents[-1]
     assert "it ran out of file descriptors: the limit is 1,024 open files (ulimit -n)" in incident.verdict.because
     assert "ulimit -n" in incident.hint
+
+
+def test_the_verdict_of_a_leak_has_neither_samples_nor_its_forecast():
+    view = job_view(fail_twice(replace(FAILURE, growth=GROWTH)), 100.0, {})
+    view["incidents"][-1]["samples"] = "samples 38, 29"
+    view["findings"] = [
+        {"topic": "growth", "code": f"{Resource.OPEN_FILES}-grows", "text": "files will run out"},
+        {"topic": "growth", "code": f"{Resource.HOST_MEMORY}-grows", "text": "memory will run out"},
+    ]
+    verdict = "\n".join(format_verdict(decode_status(view), "/run"))
+    assert "samples 38, 29" not in verdict
+    assert "files will run out" not in verdict
+    assert "memory will run out" in verdict
+
+
+def test_no_time_is_forecast_once_the_room_is_gone():
+    assert GROWTH.forecast().endswith("has grown by 120 per minute, and is at or near the limit of 1,024 (ulimit -n)")

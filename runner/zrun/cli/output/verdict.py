@@ -237,6 +237,9 @@ def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[Attemp
 def _format_findings(status: JobVerdict) -> list[str]:
     """Repeat the latest findings. Those that still held at the end take precedence."""
     findings = sorted(status["findings"], key=lambda finding: finding["current"])
+    fatal = _find_fatal_incident(status)
+    if fatal is not None and (growth := fatal["growth"]):  # the title has replaced the forecast
+        findings = [finding for finding in findings if finding["code"] != f"{growth['resource']}-grows"]
     return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_MAX_FINDINGS:]]
 
 
@@ -328,7 +331,8 @@ def _format_step(incident: IncidentSummary, description: str) -> list[str]:
     elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", description):
         lines.append(_row("at", f"step {incident['step']}"))
 
-    if incident["samples"] and incident["rank"] is not None:
+    # A leak ends the job on whichever batch comes next.
+    if incident["samples"] and incident["rank"] is not None and incident["growth"] is None:
         lines.append(_row("data", f"rank {incident['rank']} had {incident['samples']}"))
     return lines
 
@@ -348,7 +352,11 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
     elif frames and inside:
         frames.append(f"inside {inside}")
 
-    lines += _format_step(origin, description)
+    step_rows = _format_step(origin, description)
+    if step_rows and origin["message"] != incident["message"]:  # the message may name a later step or its file
+        step_rows[0] += f", in attempt {origin['attempt']}; the message above is from attempt {incident['attempt']}"
+    lines += step_rows
+
     reasons = incident["details"] if incident["description"] else incident["because"]
     return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_MAX_REASONS]), *_format_aftermath(incident)]
 
@@ -459,6 +467,8 @@ def format_steps(attempt: AttemptSummary) -> str:
         return ""
     if first and all(any_batch_at(step) in attempt["quarantined"] for step in range(first, last + 1)):
         return ""  # a framework counts the steps that it skips
+    if first == last:
+        return f"step {last}"
     return f"steps {first}-{last}" if first else f"steps to {last}"
 
 

@@ -100,6 +100,8 @@ class Growth:
 
     def forecast(self) -> str:
         """`the host memory of rank 1 (pid 7) grows by 2.0 GiB per hour, and at this rate reaches the limit of …`."""
+        if self.left_s < 1:  # the job may have failed by the time that this is shown
+            return f"{self._subject()} has grown by {self._rate()}, and is at or near {self._limit()}"
         return (
             f"{self._subject()} grows by {self._rate()}, and at this rate reaches {self._limit()} "
             f"in about {format_duration(self.left_s)}"

@@ -28,6 +28,8 @@ from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
 from zrun.decisions.job.recovery.error_patterns import (
     Occurrence,
     find_occurrences,
+    first_at_each_step,
+    is_at_one_place,
     is_in_first_step,
     is_script_exception,
     recurs_in_each_epoch,
@@ -159,7 +161,11 @@ def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
 def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
     first = next(occurrence for occurrence in history if occurrence.step)
     distance = history[-1].step - first.step
-    reason = f"a bug: the same error came again {distance} steps later, at the same place in its epoch"
+    reason = f"a bug: the same error came again {distance} steps later"
+    if is_at_one_place(first_at_each_step(history)):
+        reason += ", at the same place in its epoch"
+    else:  # it follows the saves, of which one epoch may have several
+        reason += ", so each restart only postpones it"
     return replace(_bug(reason, history[-1:]), first_incident=first.incident.number)
 
 
@@ -173,7 +179,8 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
         return None
 
     ranks = format_ranks(failure.rank for failure in shared.alike)
-    reason = f"a bug: {ranks} had the same error on different data"
+    circumstance = "outside a step" if shared.failure.after_step else "on different data"
+    reason = f"a bug: {ranks} had the same error {circumstance}"
     if len(occurrences) > 1:
         return _bug(f"{reason}, and a retry failed at the same step", occurrences)
 

@@ -101,12 +101,17 @@ def is_in_first_step(job: Job, failure: Failure) -> bool:
     return failure.data is not None or (failure.step == 1 and failure.phase in _IN_STEPS)
 
 
-def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
-    """Return whether the error has come at one place of successive epochs, and no sample explains that."""
+def first_at_each_step(occurrences: list[Occurrence]) -> list[Occurrence]:
+    """Return the occurrences in the order of their steps, without the retries and those that have no step."""
     first_by_step: dict[int, Occurrence] = {}
     for occurrence in occurrences:
         first_by_step.setdefault(occurrence.step, occurrence)
-    series = [occurrence for step, occurrence in sorted(first_by_step.items()) if step]
+    return [occurrence for step, occurrence in sorted(first_by_step.items()) if step]
+
+
+def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
+    """Return whether the error has come at one place of successive epochs or saves, and no sample explains that."""
+    series = first_at_each_step(occurrences)
     # The newest attempt must be the first to have failed at a later step than all the others.
     if len(series) < 2 or series[-1] is not occurrences[-1]:
         return False
@@ -114,7 +119,7 @@ def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
     earlier, latest = series[-2:]
     if not (is_script_exception(earlier) and is_script_exception(latest)) or _may_share_bad_sample(earlier, latest):
         return False
-    return _is_at_one_place(series) or _follows_each_save(earlier, latest)
+    return is_at_one_place(series) or _follows_each_save(earlier, latest)
 
 
 def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
@@ -135,7 +140,7 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
     return not (before["indices"] and now["indices"]) or any(index in before["indices"] for index in now["indices"])
 
 
-def _is_at_one_place(series: list[Occurrence]) -> bool:
+def is_at_one_place(series: list[Occurrence]) -> bool:
     """Return whether the error has come at the same place of every epoch since it first came.
 
     A random error meets some place twice in the end, so one that has spared an epoch or moved does not count.
