@@ -6,7 +6,7 @@ import pytest
 
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.script_saves.resumption import actions, events
-from zrun.restart.script_saves.resumption.events import Occasion
+from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.script_saves.resumption.machine import (
     LOADED,
     STEPPED,
@@ -23,7 +23,7 @@ from zrun.restart.verify.resume import Resume
 PATH = Path("out/step-8.pt")
 RESUME = Resume(str(PATH), {SaveId(1, 8): Reference(rank=0, world_size=1, named=False, saved={})})
 FIRST_STEP = events.FirstStepTaken(in_framework=False)
-DECISION = events.DecisionDue(Occasion.TRAINING, is_told_to_load=False)
+DECISION = events.DecisionDue(DecisionPoint.TRAINING, is_told_to_load=False)
 SAME_WEIGHTS = events.ReadsExamined(RESUME, weights_differ=False, is_told_to_load=False)
 OTHER_WEIGHTS = events.ReadsExamined(RESUME, weights_differ=True, is_told_to_load=False)
 LATE_LOAD = [actions.StopWatching(), actions.RecordLateLoad()]
@@ -91,12 +91,12 @@ def test_an_early_read_whose_weights_never_arrive_goes_to_the_verifier():
 
 def test_a_late_read_with_other_weights_is_a_resume_only_if_the_script_was_told_to_load():
     machine = machine_after(FIRST_STEP, OTHER_WEIGHTS)
-    assert machine.handle(DECISION) == [actions.StopWatching(), actions.FindIgnoredCheckpoint(Occasion.TRAINING)]
+    assert machine.handle(DECISION) == [actions.StopWatching(), actions.FindIgnoredCheckpoint(DecisionPoint.TRAINING)]
     assert machine.state is ResumeState.NOT_RESUMED
     assert not machine.has_started_over
 
     machine = machine_after(FIRST_STEP, OTHER_WEIGHTS)
-    assert machine.handle(events.DecisionDue(Occasion.SAVE, is_told_to_load=True)) == [
+    assert machine.handle(events.DecisionDue(DecisionPoint.SAVE, is_told_to_load=True)) == [
         *LATE_LOAD,
         actions.VerifyNow(RESUME),
     ]
@@ -106,11 +106,11 @@ def test_a_late_read_with_other_weights_is_a_resume_only_if_the_script_was_told_
 @pytest.mark.parametrize(
     ("occasion", "is_own_file", "response"),
     [
-        (Occasion.TRAINING, True, [actions.SeekAnotherWay(PATH)]),
-        (Occasion.TRAINING, False, []),
-        (Occasion.SAVE, False, [actions.SeekAnotherWay(PATH)]),
-        (Occasion.END, True, [actions.ReportStartOver(PATH)]),
-        (Occasion.END, False, []),
+        (DecisionPoint.TRAINING, True, [actions.SeekAnotherWay(PATH)]),
+        (DecisionPoint.TRAINING, False, []),
+        (DecisionPoint.SAVE, False, [actions.SeekAnotherWay(PATH)]),
+        (DecisionPoint.END, True, [actions.ReportStartOver(PATH)]),
+        (DecisionPoint.END, False, []),
     ],
 )
 def test_which_rank_acts_on_a_start_over(occasion, is_own_file, response):

@@ -11,7 +11,7 @@ loaded weights with a *reference*, a sample of the weights that was taken at the
 from dataclasses import dataclass
 from pathlib import Path
 
-from zrun.restart.script_saves.resumption.events import Occasion
+from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.verify.resume import Resume
 
 
@@ -83,7 +83,7 @@ class PrepareDecision:
 class FindIgnoredCheckpoint:
     """Look for a checkpoint that the script could have read. If there is one, answer with `CheckpointIgnored`."""
 
-    occasion: Occasion
+    occasion: DecisionPoint
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 from zrun.restart.verify.resume import Resume
 
 
-class Occasion(Enum):
+class DecisionPoint(Enum):
     """Why the decision cannot wait any longer."""
 
     TRAINING = auto()
@@ -71,7 +71,7 @@ class UpdateBegins:
 class DecisionDue:
     """The decision must be made now. Any load by another rank has been reported before this event."""
 
-    occasion: Occasion
+    occasion: DecisionPoint
     is_told_to_load: bool
 
 
@@ -80,7 +80,7 @@ class CheckpointIgnored:
     """The answer to `FindIgnoredCheckpoint`, if the script could have read one."""
 
     path: Path
-    occasion: Occasion
+    occasion: DecisionPoint
     is_own_file: bool
     """This rank has written the file, or stands in for the rank that has."""
 

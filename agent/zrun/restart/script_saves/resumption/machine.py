@@ -18,7 +18,7 @@ from typing import Final
 
 from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.actions import Action
-from zrun.restart.script_saves.resumption.events import Event, Occasion
+from zrun.restart.script_saves.resumption.events import DecisionPoint, Event
 from zrun.restart.verify.resume import Resume
 
 WARM_UP_STEPS: Final = 25
@@ -197,8 +197,8 @@ class ResumeMachine:
         self.has_started_over = True
 
         # The rank that wrote the file acts for all. A rank that is about to save acts too, because it cannot wait.
-        if not event.is_own_file and event.occasion is not Occasion.SAVE:
+        if not event.is_own_file and event.occasion is not DecisionPoint.SAVE:
             return []
-        if event.occasion is Occasion.END:  # the training is done, so it is too late to refuse it
+        if event.occasion is DecisionPoint.END:  # the training is done, so it is too late to refuse it
             return self.handle(events.StartOverAccepted(event.path))
         return [actions.SeekAnotherWay(event.path)]

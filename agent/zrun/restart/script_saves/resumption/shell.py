@@ -22,7 +22,7 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.resumption import actions, events
-from zrun.restart.script_saves.resumption.events import Occasion
+from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.machine import LOADED, STEPPED, UNDECIDED, WARMING_UP, ResumeMachine
 from zrun.restart.verify.resume import Reload, Resume
@@ -125,7 +125,7 @@ class Resumption:
     def before_save(self) -> None:
         """Call before the script saves, or replaces an earlier checkpoint."""
         if self.may_warm_up:
-            self._end_warm_up(Occasion.SAVE, comparable=self._training.in_training_thread())
+            self._end_warm_up(DecisionPoint.SAVE, comparable=self._training.in_training_thread())
 
     def script_ended(self, error: BaseException | None) -> BaseException | None:
         """Return the error to report in place of `error`, if any; see `Handover.refusal`."""
@@ -144,12 +144,12 @@ class Resumption:
         if not self.may_warm_up:
             return None
         if succeeded:
-            self._end_warm_up(Occasion.END, comparable=True)
+            self._end_warm_up(DecisionPoint.END, comparable=True)
         elif self._handover.has_another_value:  # the error may come from a load that follows the warm-up
             return self._handover.refusal(error, has_read=False)
         return None
 
-    def _end_warm_up(self, occasion: Occasion, *, comparable: bool) -> None:
+    def _end_warm_up(self, occasion: DecisionPoint, *, comparable: bool) -> None:
         """Decide between two updates, after a last look at the reads."""
         resume = self.find_resume(comparable=comparable)
         if resume is not None:
@@ -157,7 +157,7 @@ class Resumption:
         if self._machine.state in UNDECIDED:
             self._decide(occasion)
 
-    def _decide(self, occasion: Occasion) -> None:
+    def _decide(self, occasion: DecisionPoint) -> None:
         self._learn_of_other_ranks()
         self._handle(events.DecisionDue(occasion, self._evidence.is_told_to_load))
 
@@ -241,7 +241,7 @@ class Resumption:
         if "option-failed" in ledger_events:  # the resume option that zrun filled in did not work in a worker
             return self._handover.refusal(error, has_read=False)
         if succeeded and self.awaits_read and ledger_events.isdisjoint({"read", "ignored"}):
-            self._decide(Occasion.END)
+            self._decide(DecisionPoint.END)
         return None
 
     # The machine's actions
@@ -262,7 +262,7 @@ class Resumption:
                 is_possible = self.awaits_load() and self._evidence.may_load_later()
                 self._handle(events.LaterLoadAssessed(is_possible))
             case actions.PrepareDecision():
-                self._decide(Occasion.TRAINING)
+                self._decide(DecisionPoint.TRAINING)
             case actions.FindIgnoredCheckpoint(occasion):
                 checkpoint = self._evidence.find_ignored_checkpoint()
                 if checkpoint is not None:
