@@ -26,6 +26,7 @@ class LazyCommands(click.Group):
     """A group whose members are named in a table and imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # `zrun train.py` is short for `zrun run train.py`. click sets `resilient_parsing` during shell completion.
         if args and not ctx.resilient_parsing and _starts_job(args[0]):
             args = ["run", *args]
             ctx.meta["run is implied"] = True
@@ -40,8 +41,8 @@ class LazyCommands(click.Group):
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         if not ctx.resilient_parsing and args[0] not in (*COMMANDS, *ALIASES):
-            close = difflib.get_close_matches(args[0], [*COMMANDS, *ALIASES], 1)
-            hint = f"did you mean `zrun {close[0]}`?" if close else "`zrun --help` lists the commands"
+            similar_names = difflib.get_close_matches(args[0], [*COMMANDS, *ALIASES], 1)
+            hint = f"did you mean `zrun {similar_names[0]}`?" if similar_names else "`zrun --help` lists the commands"
             raise UsageError(f"{args[0]!r} is not a command of zrun, a file or a program on the PATH", hint)
         return super().resolve_command(ctx, args)
 
@@ -65,6 +66,7 @@ def _starts_job(word: str) -> bool:
     """Whether the first argument is an option, a script or a program, and not zrun's command or a misspelled one."""
     if word in (*COMMANDS, *ALIASES, "-h", "--help", "--version", "--"):
         return False
+    # The PET_ variables stand for torchrun's --module and --no-python, with which the word need not be a file.
     if word.startswith("-") or set(word) & set("./=") or env.get("PET_MODULE") or env.get("PET_NO_PYTHON"):
         return True
     if os.path.isfile(word):  # noqa: PTH113 - never raises
@@ -72,7 +74,8 @@ def _starts_job(word: str) -> bool:
 
     program = shutil.which(word, path=os.pathsep.join([*training_folders(), *os.get_exec_path()]))
     is_system_program = program is not None and program.startswith(("/bin/", "/usr/bin/", "/sbin/", "/usr/sbin/"))
-    is_typo = is_system_program and bool(difflib.get_close_matches(word, [*COMMANDS, *ALIASES], cutoff=0.8))  # `stat`
+    # `zrun stat` more likely means `zrun status` than a training with /usr/bin/stat.
+    is_typo = is_system_program and bool(difflib.get_close_matches(word, [*COMMANDS, *ALIASES], cutoff=0.8))
     return program is not None and not is_typo
 
 
@@ -136,6 +139,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     console.prepare_streams()
     try:
+        # `guard` runs the command in a child if this is process 1 of a container. `record_exit` acts only in a Slurm
+        # step, where it leaves the exit code in a file.
         return pid1.guard(lambda: record_exit(run_command))
     finally:
         stdio.silence_broken()

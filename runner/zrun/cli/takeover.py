@@ -56,6 +56,7 @@ _STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
 _UNCAUGHT_ERROR: Final = 1
 """Python's exit status after an exception."""
 _RANK_PATH: Final = "/rank-path"
+"""The end of the PYTHONPATH entry that zrun itself adds, so that a rank can import zrun."""
 
 
 def main(request_file: Path) -> int:
@@ -63,13 +64,16 @@ def main(request_file: Path) -> int:
     context = folder.context()
     launch = Launch(**json.loads(read_own(request_file)))
     secrets = _take_secrets(launch, context)
+    # The request file holds references in place of the secrets' values.
     launch = replace(launch, words=reveal_words(launch.words, secrets))
     context = replace(context, fields=context.fields | {"secrets": list(secrets)})
     _forget_host(context)
 
     if launch.is_stage:
+        # The script would have inherited this process's open files, so announce them to the job's processes.
         descriptors.offer(launch.words)
     if launch.is_single or not launch.handles_signals:
+        # Without zrun, the script would also ignore the signals that we ignore, such as SIGHUP under nohup.
         in_front.pass_on_ignored_signals()
 
     try:
@@ -87,11 +91,12 @@ def main(request_file: Path) -> int:
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
+    # The command takes a stage for an ordinary Python process, and expects Python's status from a failed one.
     return _UNCAUGHT_ERROR if launch.is_stage and code == Exit.FAILED else code
 
 
 def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
-    """Return the launch's secrets, and export them for its job: those that are set, and those in its words."""
+    """Return the secrets that the command's job declares or the launch's words refer to, and export them."""
     secrets = {
         name: value
         for name, value in context.secret_values(env.snapshot()).items()
@@ -102,7 +107,7 @@ def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
 
 
 def _forget_host(context: CommandContext) -> None:
-    """Drop the variables that point into the job that holds the command."""
+    """Drop the variables that would send this launch's flight recorder dumps to the host's run directory."""
     for name in env.FLIGHT_DUMP_FILES:
         if context.job and context.job in env.get(name):
             env.drop(name)
@@ -115,20 +120,21 @@ def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> N
         with suppress(ZrunError), host.client() as client:  # otherwise it ends as preempted
             client.send_command(context.job, "stop", {})
     folder.end(code)
+    # Pass SIGTERM on to the launches that run beside this one, without being ended by it ourselves.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    folder.relay(signal.SIGTERM)  # launches that run beside this one
+    folder.relay(signal.SIGTERM)
 
 
 def _read_launch(launch: Launch, context: CommandContext) -> Request:
     """Return the job that does what the launcher would have done. Raises Wrong, SpecError or UsageError."""
     variables = {name: value for name, value in env.snapshot().items() if name != "PYTHON_EXEC"}
     # The Translation collects the job's fields.
-    command = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
+    translation = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
     if launch.python != sys.executable or is_installed_apart():
-        command.environment = variables | {"PYTHON_EXEC": launch.python}
+        translation.environment = variables | {"PYTHON_EXEC": launch.python}
     python_path = ":".join(entry for entry in launch.python_path.split(":") if not entry.endswith(_RANK_PATH))
     if python_path != env.get("PYTHONPATH"):
-        command.set("env.PYTHONPATH", python_path)
+        translation.set("env.PYTHONPATH", python_path)
 
     if launch.is_single:
         options = {}
@@ -141,14 +147,18 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
 
     if "rank-prefix" in context.options or context.fields["secrets"]:
         options["rank-prefix"] = "1"
+    # These two hold the command as the user typed it, and the job that sends this launch's notifications.
     options |= {name: context.options[name] for name in (TYPED, NOTIFYING_JOB) if name in context.options}
-    declared = f"secrets={json.dumps(context.fields['secrets'])}"
-    request = torchrun_form.read_command(options, [declared], program, command)
+    secrets_override = f"secrets={json.dumps(context.fields['secrets'])}"
+    request = torchrun_form.read_command(options, [secrets_override], program, translation)
     return replace(request, spec=_inherit(request.spec, context.fields, launch))
 
 
 def _options_from_variables(launch: Launch, variables: dict[str, str]) -> dict[str, str]:
-    """Only torchrun's parser reads `PET_*`. Raises Wrong for one that zrun does not know."""
+    """Return the options that `PET_*` variables set. Raises Wrong for a variable that zrun does not know.
+
+    Only torchrun reads these variables, so they count only if the words are its own command line (`is_typed`).
+    """
     if not launch.is_typed:
         return {}
     if unknown := [name for name in variables if name.startswith("PET_") and name not in torchrun.VARIABLES]:
@@ -157,7 +167,10 @@ def _options_from_variables(launch: Launch, variables: dict[str, str]) -> dict[s
 
 
 def _launchers_options(options: dict[str, str], context: CommandContext) -> dict[str, str]:
-    """Drop what tools pass by habit. In a job with several nodes, the job decides how they meet."""
+    """Return the launcher's options without those that tools pass by default.
+
+    If the host has several nodes, its rendezvous replaces the one in the options.
+    """
     options = {name: value for name, value in options.items() if name not in ("monitor-interval", "start-method")}
     if options.get("max-restarts") == "0":  # torchrun's default, which would turn off zrun's restarts
         del options["max-restarts"]
@@ -185,6 +198,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
     """Run the launch as a job, unless CommandPart finds that an earlier run has finished it. Return the exit code."""
+    # `node` is None in a job with a single node.
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
         part.activity = _describe(request.spec)
@@ -199,6 +213,7 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     part.finish(code)
     # Whether the program has chosen its exit status itself.
     is_own_status = part.folder is not None and own_status(read_verdict(part.folder))
+    # A job that has only held further launches is no run of its own, and `finish_host` removes it.
     code = in_front.finish_host(part.folder, code) if node is None else code
     if is_own_status:  # it may equal one of zrun's exit codes, which would end the command
         raise SystemExit(code)

@@ -60,15 +60,16 @@ def _drop_deleted(status: dict[str, Any], folder: RunFolder) -> dict[str, Any]:
         if status.get(key) and is_gone(status[key]["path"]):
             checked[key] = None
 
-    place = read_spec(folder)["checkpoint"]["dir"]
+    checkpoint_dir = read_spec(folder)["checkpoint"]["dir"]
     checked["checkpoints"] = []
     deleted_steps = set()
     for checkpoint in status["checkpoints"]:
-        if checkpoint["name"].startswith("step-") and is_gone(f"{place}/{checkpoint['name']}"):
+        if checkpoint["name"].startswith("step-") and is_gone(f"{checkpoint_dir}/{checkpoint['name']}"):
             deleted_steps.add(checkpoint["step"])
         else:
             checked["checkpoints"].append(checkpoint)
 
+    # A bad loss, such as a NaN, refers to saves too: to the script's own by path, and to zrun's by step.
     if status.get("bad_losses"):
         checked["bad_losses"] = [dict(loss) for loss in status["bad_losses"]]
         for loss in checked["bad_losses"]:
@@ -95,13 +96,14 @@ def _measure(root: str, deadline: float) -> tuple[int, bool]:
 
     The walk is in the order of names, which begins with the checkpoints. Links are not followed.
     """
-    sizes: dict[int, int] = {}
+    # A file with several hard links counts once.
+    bytes_by_inode: dict[int, int] = {}
     for folder, folders, files in os.walk(root):
         folders.sort()
         for name in (".", *files):
             if time.monotonic() >= deadline:
-                return sum(sizes.values()), False
+                return sum(bytes_by_inode.values()), False
             with suppress(OSError):
                 stat = os.lstat(f"{folder}/{name}")
-                sizes[stat.st_ino] = stat.st_blocks * 512
-    return sum(sizes.values()), bool(sizes)
+                bytes_by_inode[stat.st_ino] = stat.st_blocks * 512
+    return sum(bytes_by_inode.values()), bool(bytes_by_inode)

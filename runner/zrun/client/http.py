@@ -46,6 +46,7 @@ class Client:
         try:
             self.address = self._locator.now(self._addresses).rstrip("/")
         except ValueError:
+            # `open_transport` rejects the empty address with a UsageError.
             self.address = ""
         self._http = open_transport(self.address, self._timeout_s)
 

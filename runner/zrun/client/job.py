@@ -21,7 +21,7 @@ POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0
 """A wait fails after this long if nothing has been running the job since the wait began."""
 _REPLACED_WITHIN_S: Final = 15.0
-"""The wait for a job that was live: its agent may be about to start a new supervisor."""
+"""The longer limit for a job that was live during the wait, whose agent may be about to start a new supervisor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,8 +141,10 @@ class Job:
             client.send_command(self.id, "save")
         # Either zrun commits a checkpoint, or the script writes one in its own format.
         for status in self._poll(timeout, "saved"):
-            if saved := [save["step"] for save in _added(before, status, "checkpoints") if save["tier"] != "memory"]:
-                return int(max(saved))
+            if saved_steps := [
+                save["step"] for save in _added(before, status, "checkpoints") if save["tier"] != "memory"
+            ]:
+                return int(max(saved_steps))
             script_save = status.raw.get("script_checkpoint")
             if (
                 script_save
@@ -150,8 +152,8 @@ class Job:
                 and script_save["step"] >= before.step
             ):
                 return int(script_save["step"])
-            if failed := _added(before, status, "save_failures"):
-                raise CheckpointError(f"the save of step {failed[-1]['step']} failed: {failed[-1]['error']}")
+            if failures := _added(before, status, "save_failures"):
+                raise CheckpointError(f"the save of step {failures[-1]['step']} failed: {failures[-1]['error']}")
             if status.finished or status.attempt > before.attempt or _is_queued(status):
                 break
         raise CheckpointError(f"attempt {before.attempt} ended before it saved", f"see `zrun status {self.id}`")
@@ -180,7 +182,7 @@ class Job:
         """
         target = self._target
         began = time.monotonic()
-        gone_at = began + _GONE_AFTER_S
+        give_up_at = began + _GONE_AFTER_S
         while True:
             now = time.monotonic()
             try:
@@ -190,9 +192,10 @@ class Job:
             if status is not None:
                 yield status
 
+            # A silent coordinator may come back if it is a standalone one, or if its supervisor is alive.
             if (status and status.live) or target.coordinator or (target.folder and is_supervised(target.folder)):
-                gone_at = now + _REPLACED_WITHIN_S
-            elif now > gone_at:
+                give_up_at = now + _REPLACED_WITHIN_S
+            elif now > give_up_at:
                 cause = target.crash_loop() or "its coordinator is not running"
                 raise ZrunError(f"{self.id} was interrupted: {cause}", target.resume_hint())
 
@@ -205,6 +208,7 @@ class Job:
 
 def _is_queued(status: Status) -> bool:
     """Whether the job waits for Slurm, as opposed to running where it cannot be reached."""
+    # `condition` is set when the state is only the last known one, because no coordinator answers.
     return "slurm_job" in status.raw and not status.raw["condition"]
 
 

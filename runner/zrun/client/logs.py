@@ -27,29 +27,33 @@ _REMOTE_POLL_S: Final = 0.5
 def read_logs(
     target: Target, wanted: Filter, attempt: str | None, tail: int, *, follow: bool, first_error: bool = False
 ) -> Iterator[Line]:
-    """Yield log lines. `attempt` is a number, `all` or None for the latest. A `tail` of 0 means all lines."""
+    """Yield log lines. `attempt` is a number, `all` or None for the latest. A `tail` of 0 means all lines.
+
+    With `first_error`, the lines of the first error take the place of the last `tail` lines.
+    """
     if target.folder is None:
         yield from _from_coordinator(target, wanted, attempt, tail, first_error, follow)
         return
 
-    chosen = _choose_attempts(target.folder, attempt)
+    attempts = _choose_attempts(target.folder, attempt)
     only_attempt = _number(attempt)
     if not follow:
-        _check_ranks(target.folder, chosen, wanted)
-    follower = Follower(target.folder, wanted, chosen, newer=only_attempt is None) if follow else None
+        _check_ranks(target.folder, attempts, wanted)
+    # The follower starts at the logs' current end. With `newer`, it also picks up attempts that begin later.
+    follower = Follower(target.folder, wanted, attempts, newer=only_attempt is None) if follow else None
 
     if first_error:
-        faults = _faults(target, chosen)
+        faults = _faults(target, attempts)
         failed_ranks = {(attempt, incident["rank"]) for attempt, incident in faults if incident["rank"] is not None}
-        lines: Iterable[Line] = merge.first_error(target.folder, chosen, failed_ranks, wanted)
+        lines: Iterable[Line] = merge.first_error(target.folder, attempts, failed_ranks, wanted)
         failed_attempt, fault = faults[0] if faults else (0, None)
         if not lines and fault and fault["headline"]:
             cause = "".join(filter(str.isprintable, fault["headline"]))
             stdio.say(f"zrun: no matching error was logged; attempt {failed_attempt} ended because of {cause}")
         elif not lines and not follow:
-            _report_no_error(target.folder, chosen)
+            _report_no_error(target.folder, attempts)
     else:
-        lines = merge.last_lines(target.folder, chosen, wanted, tail or None, follower)
+        lines = merge.last_lines(target.folder, attempts, wanted, tail or None, follower)
 
     yield from lines
     if follower is not None:
@@ -74,11 +78,11 @@ def _check_ranks(folder: RunFolder, attempts: list[int], wanted: Filter) -> None
     """Raise NotFoundError if logs exist, but none from the requested ranks."""
     logged_ranks = sorted({rank for attempt in attempts for rank in files.ranks(folder, attempt)})
     if logged_ranks and wanted.ranks is not None and not wanted.ranks & set(logged_ranks):
-        asked = ", ".join(map(str, sorted(wanted.ranks)[:8]))
-        named = (
+        requested_text = ", ".join(map(str, sorted(wanted.ranks)[:8]))
+        logged_text = (
             ", ".join(map(str, logged_ranks)) if len(logged_ranks) <= 16 else f"{logged_ranks[0]}-{logged_ranks[-1]}"
         )
-        raise NotFoundError(f"there are no logs of rank {asked}", f"ranks with logs: {named}")
+        raise NotFoundError(f"there are no logs of rank {requested_text}", f"ranks with logs: {logged_text}")
 
 
 def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
@@ -104,6 +108,7 @@ def _follow(
     over = False
     while True:
         now = time.monotonic()
+        # The end is checked before reading, so that lines written in between are not missed.
         if now - checked_at >= 1.0:
             checked_at = now
             over = is_over(target) if only_attempt is None else is_over(target, only_attempt)

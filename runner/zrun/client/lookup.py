@@ -42,7 +42,10 @@ INTERRUPTED: Final = "INTERRUPTED"
 
 
 class EndedCommandError(NotFoundError):
-    """The id is that of a command whose run directory was deleted at its end, because it had only launched."""
+    """The id names a command that has ended, and whose run directory is gone.
+
+    zrun removes that directory if the command has only started launches, since each of them has a run of its own.
+    """
 
     def __init__(self, launch: registry.RunEntry) -> None:
         super().__init__(
@@ -95,8 +98,8 @@ class Target:
         if self.folder is None or host in {"", socket.gethostname()} or not is_supervised(self.folder):
             return ""
         slurm_job = read_or_empty(self.folder.slurm_job).split()
-        way = f", as with `srun --overlap --jobid={slurm_job[0]} zrun ...`" if slurm_job else ""
-        return f"it is running on {host}, so give this command there{way}"
+        example = f", as with `srun --overlap --jobid={slurm_job[0]} zrun ...`" if slurm_job else ""
+        return f"it is running on {host}, so give this command there{example}"
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that does not answer."""
@@ -112,6 +115,7 @@ class Target:
         spec = read_spec(self.folder)
         if verdict["state"] == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
+        # Under --observe, zrun only reports, and so has saved nothing to resume from.
         if spec["observe"] and not verdict["checkpoints"]:
             return OBSERVED
 
@@ -156,7 +160,7 @@ class Target:
 
         try:
             status = self._status_without_slurm()
-        except NotAllowedError:  # another job has the node by now, and its coordinator the port
+        except NotAllowedError:  # the old address now belongs to another job's coordinator, which rejects our token
             status = self._stored_status()
         if status["live"] and status["state"] not in {JobState.PREEMPTED, JobState.FAILED}:
             return status
@@ -166,6 +170,7 @@ class Target:
             return status
         stored = self._stored_status()  # the run may have moved on while Slurm was asked
         status = standing.apply(stored)
+        # The Slurm job is over, and its end has changed the state, as a cancellation in the queue does.
         if not standing.is_held and status["state"] != stored["state"]:
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:
@@ -197,6 +202,7 @@ class Target:
 
         `state` stays the last known one, which would pass for the present. `condition` is shown in its place.
         """
+        # A coordinator may still be alive if it is standalone, the run's files are missing, or its supervisor runs.
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
@@ -206,8 +212,10 @@ class Target:
             changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}
             why = "interrupted: no coordinator is alive"
 
-        last = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
-        return changes | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
+        last_known = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
+        return changes | {
+            "reason": "; ".join(filter(None, [self.crash_loop(), last_known])) or "no status reported yet"
+        }
 
 
 def repeat_batch_script(job: str) -> str:
@@ -305,6 +313,7 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
     Raises NotFoundError if nothing matches, and UsageError if the prefix is ambiguous.
     """
     address = coordinator or env.get(env.COORDINATOR)
+    # Either branch lists the runs as (id, name, run directory, coordinator address), newest first.
     if address:
         with connect(address) as client:
             runs = [
@@ -324,17 +333,20 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
 
 def _find_by_slurm_job(job: str | None, entries: list[registry.RunEntry]) -> str | None:
     """Return the newest run of a Slurm job. Raises UsageError for an array with several runs."""
+    # A Slurm job is named like 12, or 12_3 in an array. A run that has this number as its name takes precedence.
     if not job or not job.replace("_", "").isdecimal() or any(entry.name == job for entry in entries):
         return None
 
-    tasks: dict[str, str] = {}
+    run_by_task: dict[str, str] = {}
     for entry in entries:
         record = slurm_record.read(RunFolder(entry.folder))
         if record is not None and job in {record["job"], record["job"].partition("_")[0]}:
-            tasks.setdefault(record["job"], entry.job)
-    if len(tasks) > 1:
-        raise UsageError(f"Slurm job {job} is an array of {len(tasks)} runs", f"name a task, such as {min(tasks)}")
-    return next(iter(tasks.values()), None)
+            run_by_task.setdefault(record["job"], entry.job)
+    if len(run_by_task) > 1:
+        raise UsageError(
+            f"Slurm job {job} is an array of {len(run_by_task)} runs", f"name a task, such as {min(run_by_task)}"
+        )
+    return next(iter(run_by_task.values()), None)
 
 
 def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:

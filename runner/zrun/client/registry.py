@@ -69,6 +69,7 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: 
 
 
 def _append_entry(path: Path, entry: RunEntry) -> None:
+    """Append an entry, and try again whenever another process has replaced the file by compacting it."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     line = json.dumps(asdict(entry)) + "\n"
     for _ in range(_TRIES):

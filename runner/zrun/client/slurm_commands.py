@@ -24,10 +24,10 @@ ENDED: Final = frozenset(
 def run(
     *command: str, text: str | None = None, timeout_s: float = TIMEOUT_S, workdir: str | None = None
 ) -> "CompletedProcess[str]":
-    """Run a command with `text` as its input. One that is missing or does not answer fails like any other."""
+    """Run a command with `text` as its input. If it cannot be started or times out, the result has exit code 127."""
     import subprocess  # imported lazily, because every command imports this package
 
-    # Times are then seconds since 1970, in any time zone. sbatch would pass the variable on to the job.
+    # This makes scontrol print Unix times. Other commands do not get it, since sbatch would pass it on to the job.
     variables = env.snapshot() | ({"SLURM_TIME_FORMAT": "%s"} if command[0] == "scontrol" else {})
     # With a variable such as SCANCEL_PARTITION, scancel would pass over the job in silence.
     if command[0] == "scancel":
@@ -70,15 +70,19 @@ def cluster_name(timeout_s: float) -> str:
 
 
 def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[str, str]:
-    """Return the fields of a job, or of the task ARRAY_TASK. There are none if Slurm does not answer."""
+    """Return the fields of a job ("12") or array task ("12_3"), such as {"JobState": "RUNNING", "Restarts": "0"}.
+
+    The result is empty if Slurm does not answer.
+    """
     cluster_option = [f"--clusters={cluster}"] if cluster else []
     process = run("scontrol", *cluster_option, "--oneliner", "show", "job", job, timeout_s=timeout_s)
     if FORGOTTEN in process.stderr or f"Job {job} not found" in (process.stdout + process.stderr).splitlines():
         return {"JobState": FORGOTTEN}
 
-    # The id of one array task also lists the other tasks. A later duplicate of a field is text from a comment.
+    # One task of an array has the array's own id. For that id, scontrol prints a line for every task.
     beginning = "JobId=" if "_" in job else f"JobId={job} "
     line = next((line for line in process.stdout.splitlines() if line.startswith(beginning)), "")
+    # Reversing makes a field's first occurrence win. A later one is only text in the job's comment.
     facts = dict(reversed(re.findall(r"(\w+)=(\S*)", line)))
     if log := re.search(r" StdOut=(.*?)\s*(?: \w+=|$)", line):  # a path may have spaces
         facts["StdOut"] = log[1]
@@ -87,6 +91,7 @@ def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[
 
 def origin_of(facts: Mapping[str, str]) -> str:
     """Return the session that has submitted a job. Unlike SubmitTime, it stays the same at a requeue."""
+    # scontrol prints this as AllocNode:Sid=HOST:SESSION.
     return facts.get("Sid", "").rpartition(":")[2]
 
 

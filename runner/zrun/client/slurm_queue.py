@@ -38,7 +38,8 @@ class _Answer:
 class Queue:
     """Keeps Slurm's answers, so that callers may poll. An answer is kept longer while the job's state stays the same.
 
-    A cluster that has not answered is left alone for a moment, or a list of jobs would wait for each of them.
+    After a cluster has failed to answer, it is not asked again for a moment. Otherwise a listing of many jobs would
+    wait for the timeout once per job.
     """
 
     def __init__(self) -> None:
@@ -59,7 +60,7 @@ class Queue:
         self._answers.clear()
 
     def describe(self, record: SlurmRecord, run_state: str) -> dict[str, str]:
-        """Return the job's fields, or none without an answer. A change in the run's files outdates an answer."""
+        """Return the job's facts. `run_state` only serves as part of the cache's key, so that a change asks anew."""
         key = (record["cluster"], record["job"], record["origin"], record["restarts"], run_state)
         last = self._answers.get(key)
         if last is not None and time.monotonic() < last.valid_until:
@@ -85,7 +86,7 @@ class Queue:
         if not facts:
             self._silent_until[record["cluster"]] = time.monotonic() + QUERY_S[0]
         elif record["origin"] not in {"", slurm_commands.origin_of(facts)}:
-            # Another job has got that id since.
+            # The origin is the session that submitted the job. It differs, so Slurm has reused the id for another job.
             return {"JobState": FORGOTTEN}
         return facts
 
@@ -131,9 +132,9 @@ def find_successor(folder: RunFolder) -> RunFolder | None:
         return None
 
     successor = RunFolder(folder.root.parent / job)
-    own = slurm_record.read(folder)
-    other = slurm_record.read(successor)
-    return successor if own and other and own["job"] == other["job"] else None
+    own_record = slurm_record.read(folder)
+    successor_record = slurm_record.read(successor)
+    return successor if own_record and successor_record and own_record["job"] == successor_record["job"] else None
 
 
 def find_whole_job(folder: RunFolder) -> RunFolder:
@@ -168,17 +169,17 @@ def _outlives_failure(folder: RunFolder, standing: Standing) -> bool:
 
 def _describe(folder: RunFolder, standing: Standing) -> dict[str, str]:
     """Return the job's fields. Its final state is stored in the run directory, because Slurm will forget it."""
-    noted = slurm_record.read_end(folder, standing.job)
-    facts = {} if noted["is_forgotten"] else QUEUE.describe(standing.record, standing.run_state)
+    stored_end = slurm_record.read_end(folder, standing.job)
+    facts = {} if stored_end["is_forgotten"] else QUEUE.describe(standing.record, standing.run_state)
     state = facts.get("JobState", "")
 
-    end = noted.copy()
+    end = stored_end.copy()
     if state == FORGOTTEN:
         end["is_forgotten"] = True
-        end["state"] = noted["state"] or ("CANCELLED" if _has_never_started(standing) else FORGOTTEN)
+        end["state"] = stored_end["state"] or ("CANCELLED" if _has_never_started(standing) else FORGOTTEN)
     elif state:
         end["state"] = state if state in ENDED else ""  # `scontrol requeue` brings an ended job back
-    if end != noted:
+    if end != stored_end:
         slurm_record.write_end(folder, end)
     return {"JobState": end["state"]} if end["state"] else facts
 
@@ -210,6 +211,7 @@ def stop(folder: RunFolder) -> None:
         why = f"{folder.job} was not stopped, because Slurm does not answer for its job {standing.job}"
         raise UnreachableError(why, f"try again once `scontrol show job {standing.job}` works")
 
+    # In these phases the job has an allocation, but no ranks. Only a job that zrun submitted has a `submission`.
     is_idle = standing.phase in {Phase.STARTING, Phase.ENDING} and standing.record["submission"] is not None
     if standing.phase is Phase.WAITING or is_idle:
         error = slurm_commands.cancel(standing.job, QUEUE.remote_cluster(standing.record))

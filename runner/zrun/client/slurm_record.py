@@ -53,9 +53,10 @@ class SlurmRecord(TypedDict):
     Attributes:
         job: Its name for scontrol, such as `12`, or `12_3` in an array.
         cluster: Clusters may share a file system, and each numbers its own jobs.
-        origin: Tells the job from a later one that gets its id; "" if Slurm could not be asked.
-        restarts: Slurm's count at the allocation that last began the run; None until one has.
-        log: The batch script's output, if it is known.
+        origin: The session that submitted it, which tells it from a later job with the same id; "" if unknown.
+        restarts: How often Slurm had requeued the job when it last began the run; None if it has not begun the run.
+        log: The path of the batch script's output, if it is known.
+        submission: None if the user has submitted a batch script of their own.
 
     """
 
@@ -85,6 +86,7 @@ def read(folder: RunFolder | None) -> SlurmRecord | None:
 
 
 def write(folder: RunFolder, record: SlurmRecord) -> None:
+    """Store the record, and discard what was noted about an earlier end."""
     (folder.root / _END).unlink(missing_ok=True)
     atomic_files.write_json(locate(folder), record)
 

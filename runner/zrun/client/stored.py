@@ -1,4 +1,7 @@
-"""Reads the JSON files of a run directory into types. A file may be missing, damaged or written by any release."""
+"""Reads the JSON files of a run directory into types. A file may be missing, damaged or written by any release.
+
+`decode` supplies every key that a file lacks: with the default in `IfAbsent`, or else with an empty value.
+"""
 
 from typing import Annotated
 

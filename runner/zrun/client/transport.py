@@ -101,7 +101,7 @@ class _PlainHttp:
 
 
 def _is_closed_by_peer(idle: socket.socket) -> bool:
-    """Between two requests, there is nothing to read but the end of the stream."""
+    """Return whether an idle socket is readable. No response is due, so that can only mean that it was closed."""
     poll = select.poll()
     poll.register(idle, select.POLLIN)
     return bool(poll.poll(0))

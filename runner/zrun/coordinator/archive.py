@@ -45,6 +45,7 @@ class ArchivedRun:
         record.folder = record.run_files.folder = folder  # the directory may have been moved
         record.series = record.views.series = Series(folder, cluster.file_writer)
         record.views.restore_from_verdict(record.run_files.read_verdict())
+        # The charts may reach beyond the last journaled event. Move the stopped clock on to their newest point.
         cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
 
         self._feed = DashboardFeed(cluster)
@@ -56,12 +57,13 @@ class ArchivedRun:
     def page(self) -> DashboardState:
         """Return the dashboard's data, taking from the run files what only live nodes report."""
         record = self._record
-        now = self._feed.now(record)
-        now["total_steps"] = record.views.summary()["total_steps"]
-        now["secrets_missing"] = []
-        if not record.state.over and now["point"].get("attempt") == now["attempt"]:
-            now["step"] = max(now["step"], int(now["point"]["step"] or 0))
-        return {"job": record.id, "story": record.views.history(), "now": now}
+        live_update = self._feed.now(record)
+        live_update["total_steps"] = record.views.summary()["total_steps"]
+        live_update["secrets_missing"] = []
+        # Progress is journaled only now and then, so for an interrupted run, the charts' last point may be further.
+        if not record.state.over and live_update["point"].get("attempt") == live_update["attempt"]:
+            live_update["step"] = max(live_update["step"], int(live_update["point"]["step"] or 0))
+        return {"job": record.id, "story": record.views.history(), "now": live_update}
 
 
 def journal_files(folder: RunFolder) -> list[Path]:
@@ -81,7 +83,9 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
                 rebuild(cluster, journal)
                 frozen_clock.restart(journal.last_at)
-                if not cluster.jobs and folder.slurm_job.exists():  # the run waits for its first allocation
+                # A run that waits for its first Slurm allocation has no journal yet. Build its first event from
+                # spec.json, so that it can be shown.
+                if not cluster.jobs and folder.slurm_job.exists():
                     submitted = Submitted(job, read_spec(folder)[1], str(folder.root), policy=CURRENT_POLICY)
                     cluster.replay(Entry(1, job, 0.0, format_timestamp(folder.spec_json.stat().st_mtime), submitted))
         except (JournalError, OSError) as error:

@@ -74,6 +74,7 @@ class Commands:
             _require_secrets(spec, {**job.environment.secrets, **new_secrets})
             job.take_secrets(new_secrets)
         if options and "spec" in options and spec.secrets:
+            # The options are journaled, so the secrets' values in them are replaced by references.
             options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
 
         event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
@@ -84,6 +85,7 @@ class Commands:
         """Forward secrets that were lost in a coordinator restart to a live job's agents."""
         job.take_secrets(_validate_secrets(secrets, job.spec))
         for node, link in list(self.cluster.links.items()):
+            # The next order is then preceded by the job's configuration again, which carries the secrets.
             link.configured.discard(job.id)
             self.cluster.send_order(node)
         return self.cluster.pipeline.committed_n
@@ -112,6 +114,7 @@ class Commands:
             raise ConflictError(f"{job} was already submitted", f"zrun status {job}")
 
         await asyncio.to_thread(_write_folder, folder, spec)
+        # The environment must be registered before the event, which creates the job's record from it.
         self.cluster.environments.register(job, hide_variables(env, select_secrets(spec, secrets)), secrets)
         await asyncio.to_thread(self.cluster.environments.save_env, job, folder.root)
         event_number = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
@@ -121,6 +124,7 @@ class Commands:
 
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:
     """Journal a submission, run the scheduler and return the event number."""
+    # The event records whether the job shares its nodes with others, and which version of the rules decides for it.
     event = msgspec.structs.replace(submitted, shared=cluster.scheduler.counted, policy=CURRENT_POLICY)
     event_number = cluster.emit(submitted.job, event)
     cluster.schedule()

@@ -42,6 +42,8 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     spec, _ = read_spec(folder)
     variables = env.snapshot()
     dropped: list[str] = []
+    # A job made from a command line inherits all but zrun's own variables. One from a job file also loses those
+    # that an outer launcher has set, such as RANK.
     if spec.torchrun:
         inherited = env.without_own(variables)
     else:
@@ -128,7 +130,7 @@ RELEASE_S: Final = 5.0
 LEAVE_S: Final = 5.0
 POLL_S: Final = 0.02
 _TRAINING_POLL_S: Final = 0.1
-"""Each wake-up may take a core from a rank."""
+"""The longer interval while the job runs, when each wake-up may take a core from a rank."""
 
 
 async def close_when_over(cluster: Cluster, linger_s: float) -> str:
@@ -143,7 +145,8 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     job.run_files.write_verdict()
     await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)
 
-    if over_at_start and (attempt := job.state.current) is not None:  # its agents may still be waiting to be released
+    # If the job ended under an earlier coordinator, its agents may still wait to be released. Let them reconnect first.
+    if over_at_start and (attempt := job.state.current) is not None:
         await _wait_until(
             RELEASE_S, lambda: sum(link.reports > 0 for link in cluster.links.values()) >= len(attempt.nodes)
         )

@@ -36,6 +36,7 @@ class _Alarm:
         self._at = math.inf
 
     def set(self) -> None:
+        """Set the alarm to the earliest deadline of all jobs, replacing any other."""
         deadline = self._cluster.next_deadline()
         if self._handle is not None:
             if deadline == self._at:
@@ -45,7 +46,7 @@ class _Alarm:
 
         self._at = deadline
         wait_s = max(LEAST_WAIT_S, deadline - self._cluster.clock.now())
-        if wait_s <= 2 * SWEEP_S:  # later ones are found by a later sweep
+        if wait_s <= 2 * SWEEP_S:  # every sweep calls `set`, so a more distant deadline needs no timer yet
             self._handle = asyncio.get_running_loop().call_later(wait_s, self._ring)
 
     def on_decision(self, job: str | None) -> None:
@@ -90,6 +91,7 @@ async def run_cluster(
 
     sweeping = asyncio.create_task(_sweep_forever(cluster, journal, sweep, alarm))
     try:
+        # Delete the launch's request, resume.json, only once the events that it has caused are durable.
         if embedded is not None:
             await cluster.until_committed(last_n)
             await asyncio.to_thread(forget_resume, embedded)
@@ -123,5 +125,6 @@ def _check_for_stall(cluster: Cluster, journal: Journal) -> None:
 
 
 def _from_thread(loop: asyncio.AbstractEventLoop, call: object, value: object) -> None:
+    """Have the event loop run `call(value)`. The journal's writer thread calls this."""
     with contextlib.suppress(RuntimeError):  # the loop is closed; the event is already journaled
         loop.call_soon_threadsafe(call, value)  # type: ignore[arg-type]

@@ -80,7 +80,7 @@ _IMPORT_SWITCH_INTERVAL_S: Final = 0.0002
 
 RouterFactories = Sequence[Callable[[], "APIRouter"]]
 NOTICE_S: Final = 3.0
-"""How long to wait for agents to report that they were signalled too."""
+"""After SIGTERM, how long to wait for agents to report that they were signalled too."""
 _FINAL_SAVE_POLL_S: Final = 0.05
 
 
@@ -174,6 +174,7 @@ def _lead_once(
 
 
 async def _serve_process(coordinator: "Coordinator", routers: RouterFactories) -> int:
+    """Serve as the process's main coordinator, which handles the signals and, if it is embedded, accepts guests."""
     coordinator.listen_to_signals()
     if coordinator.config.embedded is None:
         return await coordinator.serve(routers)
@@ -186,7 +187,8 @@ async def _serve_guest(host: "Coordinator", routers: RouterFactories, guest: Gue
     config = CoordinatorConfig(
         embedded=guest.folder.root, port=guest.port, open_paths=host.config.open_paths, is_guest=True
     )
-    if env.get("SLURMD_NODENAME"):  # a login node must reach the launch, as it reaches the command
+    # Under Slurm, listen where the host does, so that a login node can reach the guest too.
+    if env.get("SLURMD_NODENAME"):
         config = replace(config, host=host.config.host, plain_http=host.config.plain_http, aliases=host.config.aliases)
     opened = contextlib.ExitStack()
 
@@ -253,11 +255,13 @@ class Coordinator:
             SilenceClock(),
             log,
             PeerKeys(listener.token.encode()),
+            # Only jobs that share a cluster have their resources counted. An embedded job takes whole nodes.
             counted=config.embedded is None,
         )
 
         if config.embedded:
             begin_embedded(self.cluster, RunFolder(self.home))
+        # Replay the journal, and let the state machines' clock continue from its last event.
         rebuild(self.cluster, self.journal)
         self.cluster.clock.restart(self.journal.last_at)
 
@@ -306,7 +310,10 @@ class Coordinator:
         return self.code or self._final_exit_code()
 
     async def _mount_api_when_wanted(self, gateway: Gateway, routers: RouterFactories) -> None:
-        """Most embedded jobs never need the full API. By the time one does, its packages may have been changed."""
+        """Load the full API at the first request for it, which most embedded jobs never make.
+
+        By then, someone may have changed the installed packages. If the import fails, every such request gets an error.
+        """
         await gateway.wanted.wait()
         try:
             await self._mount_api(gateway, routers)
@@ -340,7 +347,8 @@ class Coordinator:
     async def _announce(self, server: Server, gateway: Gateway) -> None:
         """Publish our address once serving. If the disk is full, clients that know the port can still connect."""
         await server.up.wait()
-        if self.config.embedded is None:  # only an embedded coordinator has a job that is waiting to launch
+        # An embedded coordinator announces itself without the full API, because its job is waiting to launch.
+        if self.config.embedded is None:
             await gateway.mounted.wait()
 
         address = self.listener.address
@@ -472,6 +480,7 @@ async def wait_for_final_saves(cluster: ClusterState) -> None:
     while jobs := running_jobs(cluster):
         saving = [job for job in jobs if job.state.stage in LEAVING or job.state.persisting is not None]
         graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in saving]
+        # Without a saving job, wait only for the agents' notice. Otherwise add the longest grace and a margin.
         if cluster.silence.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):
             return
         await asyncio.sleep(_FINAL_SAVE_POLL_S)

@@ -43,7 +43,10 @@ from zrun.spec.write import to_yaml
 
 POLL_S: Final = 1.0
 ABANDONED_S: Final = 15.0
-"""A run whose agents are all disconnected this long has lost its pods. Agents need time to find a new coordinator."""
+"""A run has lost its pods once all its agents have been disconnected for this long.
+
+A shorter gap may only mean that they are looking for a restarted coordinator.
+"""
 NODE_WAIT_S: Final = 1800.0
 """The default of `placement.wait`. Kubernetes never replaces the pod of a dead machine that stays registered."""
 WATCH_S: Final = 10.0
@@ -65,13 +68,15 @@ def run_pod(job_file: JobFile, address: str, workload: str) -> int:
     spec = replace(spec, placement=replace(placement, wait_s=placement.wait_s or NODE_WAIT_S))
     node = Workload(spec.name, workload).node(index)
     labels = [f"--label={key}={value}" for key, value in {HOST: env.get("NODE_NAME"), **spec.placement.labels}.items()]
-    agent = zrun("agent", "--join", address, "--node", node, "--own-env", *labels)
+    # With --own-env, the ranks get this pod's environment instead of the submitter's.
+    agent_command = zrun("agent", "--join", address, "--node", node, "--own-env", *labels)
 
     with Client(address, token_from_env(), timeout_s=30.0) as client:
-        with suppress(ZrunError):  # the predecessor's faults may be those of another machine
+        # A replacement pod keeps the node's name, but may be on another machine. So clear that name's faults.
+        with suppress(ZrunError):
             client.call("POST", f"/api/nodes/{node}/clear")
         submitter = Submitter(client, spec, job_file.runs_dir, job_file.fresh, job_file.additions)
-        return run_beside_agent(agent, submitter.follow if index == "0" else submitter.watch)
+        return run_beside_agent(agent_command, submitter.follow if index == "0" else submitter.watch)
 
 
 def _announce_retry(state: RetryCallState) -> None:
@@ -80,7 +85,10 @@ def _announce_retry(state: RetryCallState) -> None:
 
 
 def _gave_up_waiting(status: JobStatus) -> bool:
-    """Whether the job ended because a pod stayed away. Resuming it at once would hold the other pods' GPUs forever."""
+    """Return whether the job ended because a pod stayed away, and print a message if so.
+
+    Such a job must not be resumed at once, or it would hold the other pods' GPUs forever.
+    """
     if status["state"] != JobState.PREEMPTED or not status["reason"].startswith(WAIT_EXPIRED):
         return False
     console.say(f"zrun: {status['reason']}; failing the workload; delete it and apply it again to resume")
@@ -118,8 +126,10 @@ class Submitter:
     client: Client
     spec: JobSpec
     parent: Path
+    """The directory that holds the run directories."""
     fresh: bool
     additions: JobFileRecord = field(default_factory=JobFileRecord)
+    """What the command line and the shell add to the job file. It is stored with the run."""
 
     def follow(self) -> int:
         """On pod 0: start the run, follow it, and return the pod's exit code."""
@@ -129,6 +139,7 @@ class Submitter:
         folder, continued = retrying(self.start)
         target = Target(folder.job, self.spec.name, folder, self.client.address)
         registry.register(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
+        # The viewer is not the job's owner, so a signal ends only the viewer, and sends no command to the job.
         code = Viewer(target, owner=False, continued=continued).run()
         return Exit.TIMED_OUT if code == Exit.PREEMPTED and _gave_up_waiting(target.status()) else code
 
@@ -170,17 +181,18 @@ class Submitter:
 
         job_file = JobFile(self.parent, self.spec, additions=self.additions)
         submitted = [run for run in job_file.past_runs() if run.folder.verdict.exists()]
-        last = last_of_training(submitted)
-        if last is not None and not self.fresh and self._wait_until_resumable(last.folder):
-            if last.differences:
-                console.say(f"zrun: warning: {describe_changes(last)}")
-            self._resume(last.folder)
-            return last.folder, True
-        if last is None and submitted:
+        last_run = last_of_training(submitted)
+        if last_run is not None and not self.fresh and self._wait_until_resumable(last_run.folder):
+            if last_run.differences:
+                console.say(f"zrun: warning: {describe_changes(last_run)}")
+            self._resume(last_run.folder)
+            return last_run.folder, True
+        if last_run is None and submitted:
             console.say(f"zrun: {submitted[0].job} is another training: {submitted[0].differences}")
 
         runs.check_checkpoints(self.spec.checkpoint, self.spec.name, None, fresh=self.fresh)
         folder = runs.make_folder(self.parent, self.spec.name)
+        # Print the plan's warnings, without assuming that the ranks have this machine's memory.
         check_plan(self.spec, folder, here=False)
         runs.write_job(folder, spec_to_dict(self.spec), to_yaml(self.spec))
         self.additions.write(folder)
@@ -201,15 +213,15 @@ class Submitter:
 
     def _wait_until_resumable(self, run: RunFolder) -> bool:
         """Wait for another workload's run to end, and return whether to resume it. Its pods may still be saving."""
-        seen_at = time.monotonic()
+        pod_seen_at = time.monotonic()
         abandoned = False
         if self._state(run) not in FINAL:
             console.say(f"zrun: {run.job} is live in another workload; waiting until that one is deleted")
         while (state := self._state(run)) not in FINAL:
             nodes = self.client.call("GET", "/api/nodes")["nodes"]
             if any(run.job in node["jobs"] and node["state"] != "away" for node in nodes):
-                seen_at = time.monotonic()
-            elif not abandoned and time.monotonic() - seen_at >= ABANDONED_S:
+                pod_seen_at = time.monotonic()
+            elif not abandoned and time.monotonic() - pod_seen_at >= ABANDONED_S:
                 with suppress(UsageError):  # it has just ended
                     self.client.send_command(run.job, "stop", {"now": True})
                     abandoned = True

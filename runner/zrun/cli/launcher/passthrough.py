@@ -32,11 +32,18 @@ from zrun.launch.supervisor.waking import Waker
 from zrun.spec.syntax.problem import Wrong, quoted
 
 _LAST_WRITES_S: Final = 2.0
-"""A signal ends the wait for blocked output, but must not make a failure of a job that has just succeeded."""
+"""How long the console process may go on writing after a signal has interrupted the wait for it.
+
+Killing it at once could lose output, and so turn a job that has just succeeded into a failure.
+"""
 
 
 def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -> Layout:
-    """Return the layout that torchrun's options ask for; its `log_dir` is still --log-dir itself. Raises Wrong."""
+    """Return where torchrun's options send each local rank's output. Raises Wrong for an invalid option.
+
+    `shown` has the ranks of --local-ranks-filter, and is empty to show all. The layout's `log_dir` is --log-dir itself,
+    until `create_log_dir` replaces it with this run's directory.
+    """
     masks = []
     for name in ("redirects", "tee"):
         try:
@@ -62,7 +69,7 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
 
 
 def _split_filters(text: str) -> list[str]:
-    """Commas separate the texts, and two stand for a literal one."""
+    """Split at commas. Two commas stand for a literal one, so "a,,b,c" becomes ["a,b", "c"]."""
     return [part.replace("\0", ",") for part in text.replace(",,", "\0").split(",") if part]
 
 
@@ -89,16 +96,19 @@ class Passthrough:
     """
 
     def __init__(self, layout: Layout) -> None:
+        # The process gets two sockets. Our requests arrive on `child_end`, and the shim connects to `listener`.
         name = f"zrun-console-{secrets.token_hex(8)}"
         self._control, child_end = socket.socketpair()
         self._attached = False
         with child_end, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(address(name))
             listener.listen()
-            passed = (listener.fileno(), child_end.fileno())
+            descriptors = (listener.fileno(), child_end.fileno())
             program = own_command("zrun.launch.streams.console_process")
             self._process = subprocess.Popen(
-                [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
+                [*program, *map(str, descriptors), json.dumps(asdict(layout))],
+                pass_fds=descriptors,
+                start_new_session=True,
             )
 
         self._identity = Proc(self._process.pid, read_start_time(self._process.pid))
@@ -111,7 +121,10 @@ class Passthrough:
 
     @property
     def attached(self) -> bool:
-        """Whether a shim has connected ranks. An agent that an earlier command started never does."""
+        """Whether a shim has connected the ranks' streams, which the console process announces with one byte.
+
+        This stays false if the agent was started by an earlier command, and so has not inherited our variables.
+        """
         if not self._attached:
             with contextlib.suppress(OSError):
                 self._attached = bool(self._control.recv(1, socket.MSG_DONTWAIT))
@@ -130,7 +143,10 @@ class Passthrough:
             console.say(text, style)
 
     def finish(self, code: int, signals: SignalQueue) -> int:
-        """Wait until all output is written, or a moment after a signal. Return `code`, or a failure if any was lost."""
+        """Wait until all output is written, and return the job's exit `code`.
+
+        SIGINT or SIGTERM cuts the wait short. If output was lost, a success becomes OWN_FAILURE.
+        """
         self._send({"end": True})
         kill_at = math.inf
         while self._process.poll() is None:

@@ -34,24 +34,25 @@ from zrun.launch.supervisor import batch_host
 from zrun.launch.supervisor.start import last_lines
 
 POLL_S: Final = 1.0
-"""For the run's files. Slurm is asked less often."""
+"""The interval at which the run's files are read. Slurm's answers are cached, so it is asked less often."""
 
 
 def follow(folders: Sequence[RunFolder], *, detach: bool, as_json: bool) -> int:
     """Follow the runs of one Slurm job in turn. Return the first exit code other than 0."""
     record = slurm_record.read(folders[0])
-    job = record["job"].partition("_")[0] if record else ""
+    # An array task is named like 12_3, where 12 is the id of the whole array.
+    slurm_job = record["job"].partition("_")[0] if record else ""
     if detach:
         if as_json:
-            console.put_json({"slurm_job": job, "job": folders[0].job})
+            console.put_json({"slurm_job": slurm_job, "job": folders[0].job})
         else:
-            console.put(job)
+            console.put(slurm_job)
         return Exit.DONE
 
     try:
         codes = [SlurmFollower(folder, as_json).follow() for folder in folders]
     except KeyboardInterrupt:
-        console.say(f"zrun: detached; Slurm job {job} keeps running")
+        console.say(f"zrun: detached; Slurm job {slurm_job} keeps running")
         return Exit.INTERRUPTED
     return next(filter(None, codes), Exit.DONE)
 
@@ -64,6 +65,7 @@ class SlurmFollower:
     as_json: bool
     _last_message: str = ""
     _has_history: bool = False
+    """Whether the next viewer continues a run that has had attempts, or that another viewer has shown."""
     _shown_code: int | None = None
     """The exit code of the verdict that the last viewer has printed."""
     _first_node_due: float = 0.0
@@ -107,7 +109,8 @@ class SlurmFollower:
         self._first_node_due = time.monotonic() + batch_host.POLL_S
 
         allocation = runs.read_slurm_job(self.folder)
-        is_remote = slurm_queue.QUEUE.remote_cluster(standing.record)  # there, the id means another job
+        # If the job is on another cluster, its id would mean an unrelated job on this one.
+        is_remote = slurm_queue.QUEUE.remote_cluster(standing.record)
         if allocation is not None and not is_remote:
             batch_host.requeue_if_lost(allocation, self.folder)
 
@@ -135,6 +138,7 @@ class SlurmFollower:
 
     def _wait_for_slurm(self, standing: Standing) -> None:
         """Return once zrun's batch script has ended too, so that the caller's next command finds no process left."""
+        # Without a `submission`, the batch script is the user's own, and may go on with other work.
         while standing.record["submission"] is not None:
             facts = slurm_queue.QUEUE.describe(standing.record, standing.run_state)
             if facts.get("JobState") not in {"RUNNING", "COMPLETING"}:
@@ -147,6 +151,7 @@ class SlurmFollower:
         target = self._target
         has_verdict = standing.has_begun and standing.run_state in FINAL
         was_cancelled = standing.is_stopped or (standing.was_cancelled and not standing.has_begun)
+        # A job that was cancelled in the queue has no verdict, or an outdated one such as PREEMPTED.
         if was_cancelled and not (has_verdict and standing.state == standing.run_state):
             console.say(f"zrun: {target.job} was stopped while Slurm job {standing.job} was waiting")
             if self.as_json:

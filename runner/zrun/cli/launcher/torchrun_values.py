@@ -43,6 +43,7 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
     """
     static = options.get("rdzv-backend", "static") == "static"
     has_port = bool(options.get("rdzv-endpoint")) or "master-port" in options
+    # Given no port on a single node, a newer torchrun acts as if --standalone had been given.
     standalone = "standalone" in options or (not meeting and static and not has_port and not _has_default_port())
     values = replace(
         base,
@@ -54,7 +55,8 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
     )
 
     if meeting is not None:
-        fixed = static and spec.nodes_min == spec.nodes_max  # otherwise nodes join while the store has the port
+        # In an elastic job, nodes may still join at this port later, so the ranks' store cannot have it.
+        fixed = static and spec.nodes_min == spec.nodes_max
         return replace(values, address=meeting.host, port=meeting.port, port_required=True) if fixed else values
     if standalone or not static:
         return replace(values, address=_if_local(options.get("local-addr") or socket.getfqdn()))
@@ -68,7 +70,10 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
 
 
 def _read_signals(text: str) -> tuple[str, ...]:
-    """Like torchrun, skip with a warning what is not a signal that can be handled."""
+    """Turn "SIGTERM,SIGUSR1" into ("USR1",). SIGINT and SIGTERM are left out, because zrun always handles them.
+
+    Like torchrun, this skips with a warning any word that is not a catchable signal.
+    """
     names = []
     for word in filter(None, map(str.strip, text.split(","))):
         if word not in Signals.__members__ or word in {"SIGKILL", "SIGSTOP", "SIGCHLD"}:
@@ -85,12 +90,19 @@ def _has_default_port() -> bool:
 
 
 def _if_local(host: str) -> str:
-    """Return `host` if it is this machine, and otherwise loopback: the ranks of one node would wait for it forever."""
+    """Return `host` if it is this machine, and otherwise the loopback address.
+
+    The store of a single-node job runs here, so ranks that looked for it on another machine would wait forever.
+    """
     return host if local_addresses(host) else _LOOPBACK
 
 
 def _names_port(spec: JobSpec, port: int) -> bool:
-    """Whether the script may connect to the port whatever MASTER_PORT says, and so join the job that holds it."""
+    """Return whether the port's number appears in the job's command, variables or script.
+
+    Such a script may ignore MASTER_PORT, as with init_method="tcp://localhost:29500". If that port is taken, choosing
+    another would not help: the ranks would still connect to the job that holds it.
+    """
     texts = [*spec.run, *spec.env.values(), *(value for value in env.snapshot().values() if "://" in value)]
     with suppress(OSError, ValueError), Path(spec.workdir, spec.run[0]).open(errors="replace") as script:
         texts.append(script.read(1 << 20))

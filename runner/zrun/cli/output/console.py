@@ -50,17 +50,18 @@ def render_rank_line(rank: object, line: str) -> str:
 
 def one_line(text: str, most: int = _LONGEST) -> str:
     """Collapse whitespace, escape control characters and truncate to `most` characters."""
+    # The first cut bounds the work on a huge text. It leaves room for the colours and spaces that are removed.
     return truncate(clean(" ".join(_COLOUR.sub("", text[: 8 * most]).split())), most)
 
 
 def prepare_streams() -> None:
     """Open closed standard streams (`>&-`) on /dev/null, and escape unencodable output instead of failing."""
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         stream = getattr(sys, name)
         if stream is None:
             handle = os.open(os.devnull, os.O_RDWR)  # takes the lowest free descriptor, so that no later file can
-            setattr(sys, name, os.fdopen(handle, "w" if number else "r", closefd=False))
-        elif number and getattr(stream, "errors", "") in {"strict", "surrogateescape"}:
+            setattr(sys, name, os.fdopen(handle, "w" if descriptor else "r", closefd=False))
+        elif descriptor and getattr(stream, "errors", "") in {"strict", "surrogateescape"}:
             stream.reconfigure(errors="backslashreplace")
 
 

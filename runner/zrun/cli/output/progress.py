@@ -38,6 +38,7 @@ class Progress:
     def update(self, status: JobStatus, now: float) -> None:
         """Refresh the line if it is due."""
         step = status["step"]
+        # After a restart, the status keeps the old step until the new attempt has made one.
         is_of_earlier_attempt = bool(status["attempts"]) and not status["attempts"][-1]["last_step"]
         running = status["state"] == "RUNNING" and not is_of_earlier_attempt
         if now < self._bar_until:

@@ -13,7 +13,10 @@ from zrun.decisions.views.schema import JobStatus, ResumePointStatus
 
 _FIRST_STEPS: Final = 3
 _GROWTH: Final = 10
-"""The line is repeated when the time for which a resume would read data again has grown by this factor."""
+"""A resume may have to read data again to reach its position, which takes `reread_s`.
+
+The line is repeated whenever that time has grown by this factor.
+"""
 _SETTLE_S: Final = 2.0
 """zrun needs a few steps to find a loop and to take its first snapshot, and the agent a moment to report that."""
 
@@ -57,31 +60,36 @@ class ResumeNotice:
 
 
 def describe_resume_point(point: ResumePointStatus, subject: str) -> str:
-    """Return the answer as a sentence that begins with `subject`, followed by its advice."""
+    """Return a sentence that begins with `subject` and says where the job would resume, followed by any advice."""
     return f"{subject} {point['text']}" + (f". {point['advice']}" if point["advice"] else "")
 
 
 def describe_losses(point: ResumePointStatus) -> list[str]:
-    """Say where the loss of a node and of all nodes would lead, as far as that is further back than a rank's fault."""
-    node = point.get("after_node_loss")
-    allocation = point.get("after_allocation_loss")
-    if allocation is None or allocation["step"] >= point["step"]:
+    """Say where the job would resume after losing one node or all nodes, if that is further back than `point`.
+
+    `point` itself applies to the fault of a rank. It holds the two other answers, each with a `step` and a `text`.
+    """
+    after_one = point.get("after_node_loss")
+    after_all = point.get("after_allocation_loss")
+    if after_all is None or after_all["step"] >= point["step"]:
         return []
     # A single-node job has no separate answer for the loss of one node.
-    if node is None:
-        return [f"the loss of its node would make it {allocation['text']}"]
+    if after_one is None:
+        return [f"the loss of its node would make it {after_all['text']}"]
 
-    if node["step"] <= allocation["step"]:
+    # Losing one node is as bad as losing all. `missing_mirror` may say why the snapshot has no mirror.
+    if after_one["step"] <= after_all["step"]:
         reason = f"{point['missing_mirror']}, so " if point.get("missing_mirror") else ""
-        return [f"{reason}the loss of a node may make the job {node['text']}"]
+        return [f"{reason}the loss of a node may make the job {after_one['text']}"]
 
-    after_node = "cost no more" if node["step"] >= point["step"] else f"make it {node['text']}"
-    return [f"the loss of one node would {after_node}", f"the loss of all nodes would make it {allocation['text']}"]
+    consequence = "cost no more" if after_one["step"] >= point["step"] else f"make it {after_one['text']}"
+    return [f"the loss of one node would {consequence}", f"the loss of all nodes would make it {after_all['text']}"]
 
 
 def _may_improve_soon(point: ResumePointStatus) -> bool:
-    node = point.get("after_node_loss")
-    awaits_mirror = node is not None and point["tier"] == "memory" and node["tier"] != "memory"
+    """Return whether the job has nothing to resume from yet, or has a snapshot in memory without a mirror."""
+    after_node_loss = point.get("after_node_loss")
+    awaits_mirror = after_node_loss is not None and point["tier"] == "memory" and after_node_loss["tier"] != "memory"
     return point["source"] == ResumeKind.START or awaits_mirror
 
 

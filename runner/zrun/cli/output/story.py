@@ -66,6 +66,7 @@ class Story:
         """Return the line for a new incident or state. A state's line omits the cause that the incident's has given."""
         if name == "incident-opened":
             self._cause = record["headline"]
+            # This headline already says what kind of incident it is.
             if self._cause.startswith(DIFFERENT_PATHS):
                 return f"incident {record['incident']}: {self._cause}"
             kind = "pause" if record["suspicion"] else name_fault(record["class"])
@@ -73,11 +74,11 @@ class Story:
         if name == "incident-closed":
             return ""  # the job's state says how it ended
 
-        before = self._state
+        previous_state = self._state
         self._state = record["state"]
         reason = without_cause(record["reason"], self._cause)
         if not reason or "waiting for the workers on" in reason:
-            return "" if before == self._state else self._state
+            return "" if previous_state == self._state else self._state
         return f"{self._state}: {reason}"
 
 
@@ -94,7 +95,7 @@ def format_fields(record: _Record) -> str:
 
 
 def _bandwidths(pairs: Sequence[Sequence[Any]]) -> str:
-    """List the node check's slowest pairs."""
+    """List the node check's slowest pairs. Each pair is [first node, second node, bytes per second]."""
     ordered = sorted(pairs, key=lambda pair: pair[2])
     texts = [f"{first} with {second} {size(rate)}/s" for first, second, rate in ordered]
     return f"; bandwidth: {format_list(texts, 6)}" if texts else ""

@@ -41,7 +41,7 @@ CELLS: Final = (
     ("/", "bold red", "hung"),
     ("✕", "bold red", "failed"),
 )
-"""(symbol, style, label), indexed by a rank's state byte (decisions/views/rank_grid.py)."""
+"""(symbol, style, label), indexed by a rank's state byte (decisions/views/rank_grid.py). A higher byte is worse."""
 _AT_WORK: Final = range(1, 5)
 """The cells whose label says that a rank is doing something."""
 _OUTDATED_S: Final = 2.0
@@ -51,7 +51,10 @@ _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yell
 
 
 def render_screen(view: DashboardState, width: int, height: int, *, silent_s: float = 0.0) -> RenderableType:
-    """Render a response of /api/jobs/JOB/page, omitting the least important rows to fit the height."""
+    """Render a response of /api/jobs/JOB/page, omitting the least important rows to fit the height.
+
+    `silent_s` is the time for which no update has come from the coordinator.
+    """
     history = view["story"]
     now = view["now"]
     outdated = silent_s > _OUTDATED_S
@@ -61,27 +64,26 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
         head.append(Text(label, style="yellow"))
     incidents = _incidents(history["incidents"], width)
     free_rows = max(3, height - len(head) - len(incidents) - 6)
-    rest: list[RenderableType] = _ranks(now, width, free_rows)
-    return Group(*head, *incidents, *rest)
+    ranks: list[RenderableType] = _ranks(now, width, free_rows)
+    return Group(*head, *incidents, *ranks)
 
 
 def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -> list[RenderableType]:
     """Render the state, the latest warnings and the progress."""
     state = now["state"]
-    first = Text.assemble(
+    title = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),
         "  ",
         (history["name"], "bold"),
         "  ",
         (now["job"], "dim"),
     )
-    lines: list[RenderableType] = [first, Text(console.one_line(now["reason"], width), style="default")]
+    lines: list[RenderableType] = [title, Text(console.one_line(now["reason"], width), style="default")]
 
     lines += [Text(console.one_line(describe_skipped(batch), width)) for batch in history["quarantined"][-3:]]
     lines += [Text(console.one_line(loss["text"], width), style="red") for loss in history["bad_losses"][-1:]]
-    findings = [
-        finding for finding in history["findings"] if finding["current"] and finding["code"] != "straggler"
-    ]  # those are below
+    # Stragglers are left out here, because `_ranks` shows them.
+    findings = [finding for finding in history["findings"] if finding["current"] and finding["code"] != "straggler"]
     lines += [
         Text(console.one_line(f"{finding['topic']}: {finding['text']}", width), style="yellow")
         for finding in findings[-2:]
@@ -110,8 +112,8 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
     facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
 
     if total:
-        done = round(width * min(1.0, step / total))
-        lines.append(Text.assemble(("━" * done, "blue"), ("━" * (width - done), "bright_black")))
+        filled_width = round(width * min(1.0, step / total))
+        lines.append(Text.assemble(("━" * filled_width, "blue"), ("━" * (width - filled_width), "bright_black")))
     return [*lines, Text(console.one_line(" · ".join(facts), width))]
 
 
@@ -159,9 +161,9 @@ def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
         return [*lines, _table(now["rows"])]
 
     shown = _by_node(cells, now["ranks"]["seats"]) if len(cells) > _MANY else cells
-    named = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
-    if named:
-        lines.append(Text(console.one_line(f"unhealthy: {named}", width), style="bold red"))
+    unhealthy_ranks = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
+    if unhealthy_ranks:
+        lines.append(Text(console.one_line(f"unhealthy: {unhealthy_ranks}", width), style="bold red"))
     rows = [shown[start : start + width] for start in range(0, len(shown), width)]
     worst_first = sorted(rows, key=lambda row: -max(row)) if len(rows) > max_rows else rows
     for row in worst_first[:max_rows]:
@@ -190,14 +192,14 @@ def _table(rows: Sequence[PlacedRank]) -> Table:
     for name in ("rank", "node", "phase", "step", "waits for", "waiting", "cores", "last progress"):
         table.add_column(name, justify="left" if name in {"node", "phase", "waits for"} else "right")
     for rank in rows:
-        waits = f"{rank['wait_share']:.0%}" if rank["wait_share"] is not None else "-"
+        wait_share = f"{rank['wait_share']:.0%}" if rank["wait_share"] is not None else "-"
         table.add_row(
             str(rank["rank"]),
             rank["node"],
             _doing(rank),
             f"{rank['step']:,}",
             describe_wait(rank) or "-",
-            waits,
+            wait_share,
             f"{rank['cpu']:.1f}",
             f"{console.format_duration(rank['age_s'])} ago",
             style=None if rank["state"] in {"alive", "finished"} and not rank["hung"] else "bold red",

@@ -89,7 +89,8 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
     hello = decode_up(await asyncio.wait_for(_frame(socket), HELLO_WITHIN_S))
     if not isinstance(hello, Hello):
         raise ProtocolError("the first frame must be a hello")
-    if hello.protocol != PROTOCOL:  # a Goodbye would stop its ranks; let them keep training
+    # This closes the connection without a Goodbye, which would make the agent stop its ranks.
+    if hello.protocol != PROTOCOL:
         raise ProtocolError(
             f"this coordinator speaks protocol {PROTOCOL}, the agent of zrun {hello.zrun[:16]} "
             f"protocol {hello.protocol}: install the same zrun on both"
@@ -107,7 +108,9 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
         await _close(socket, BAD_FRAME, why)
         return None
 
+    # An agent that came with a one-time join token gets a lasting credential in exchange. For others this is "".
     credential = await admission.admit(socket.headers.get("authorization", "").partition(" ")[2].strip(), hello)
+    # If the node's previous agent was running jobs, find out what became of them before the new agent reports.
     await recover_for_new_agent(cluster, hello.node, hello.boot)
     link = join(cluster, hello)
     link.workload = workload
@@ -133,6 +136,7 @@ async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
 
 
 def _is_name_taken(cluster: Cluster, hello: Hello) -> bool:
+    """Return whether another agent, with a different boot id, is connected under this name and still reporting."""
     node_entry = cluster.table.nodes.get(hello.node)
     if node_entry is None or node_entry.boot == hello.boot or hello.node not in cluster.links:
         return False
@@ -146,6 +150,7 @@ def join(cluster: Cluster, hello: Hello) -> Link:
         old_link.close("the agent reconnected")
     link = cluster.links[hello.node] = Link(hello.node, hello.boot, cluster.silence.now)
     link.secrets_held = set(hello.secrets_held)
+    # An agent that remembers each attempt's list of peers need not be sent it with every order.
     link.peer_lists = PeerLists() if hello.keeps_peers else None
 
     node_entry = cluster.table.nodes.get(hello.node)
@@ -157,7 +162,8 @@ def join(cluster: Cluster, hello: Hello) -> Link:
             cluster.record_progress(cluster.live[name])
         node_entry = node_entry.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
     else:
-        node_entry.take(None)  # its previous report may be stale
+        # The same agent has reconnected. Discard its previous report, which may be stale.
+        node_entry.take(None)
 
     cluster.table.nodes[hello.node] = node_entry
     node_entry.connected = True
@@ -334,7 +340,7 @@ async def _close(socket: WebSocket, code: int, why: str) -> None:
 
 
 def _ask_for_secrets(cluster: Cluster, link: Link) -> None:
-    """Secrets are never on disk, so a restarted coordinator gets them from agents. Nodes that lack them must wait."""
+    """Ask the agent for the secrets that it holds and we lack. They are never on disk, so a restart loses them."""
     for name in link.secrets_held:
         job = cluster.live.get(name)
         if job is not None and job.missing_secrets:
@@ -349,6 +355,7 @@ def _take_secrets(cluster: Cluster, link: Link, message: Secrets) -> None:
         return
     link.requested_secrets.discard(message.job)
 
+    # Values that are not valid UTF-8 arrive separately, in `raw`.
     agent_secrets = env.merge_binary(message.values, message.raw)
     recovered_secrets = {name: agent_secrets[name] for name in job.missing_secrets if name in agent_secrets}
     if not recovered_secrets:

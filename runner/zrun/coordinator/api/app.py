@@ -57,6 +57,7 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
 
     errors.install(app)
     app.add_middleware(limit_body)
+    # Responses to viewers must not show what looks like a credential in a job's command.
     app.add_middleware(
         hide_secrets, secrets=lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values()))
     )
@@ -75,6 +76,7 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         _service_router(gateway),
         diagnostics_router(cluster),
     ):
+        # The guard confines the token of a Kubernetes workload to that workload's own jobs and pods.
         app.include_router(router, dependencies=[workload_guard(cluster)])
     return app
 
@@ -83,6 +85,10 @@ def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     router = APIRouter(tags=["queries"], route_class=DocumentedRoute)
 
     async def events(job: str | None, after: int, allowed: Callable[[], bool]) -> Events:
+        """Yield the status of `job`, or of all jobs, for each change since the feed's version `after`.
+
+        `allowed` tells whether the client's credential is still valid. The stream ends once it is not.
+        """
         record = cluster.find(job) if job else None
         if job and record is None:
             yield event("gone", to_json({"error": f"no job {job[:80]!r} on this coordinator"}))
@@ -102,6 +108,7 @@ def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
 
         Each job is sent once, then at most twice a second when it changes.
         """
+        # A browser that reconnects sends the id of its last event, which is the version that it has seen.
         after = int(last_event_id) if last_event_id and last_event_id.isascii() and last_event_id.isdigit() else 0
         return EventStream(events(job, after, request.scope[STILL_AUTHORIZED]))
 
@@ -112,6 +119,7 @@ def _service_router(gateway: Gateway) -> APIRouter:
     router = APIRouter(route_class=DocumentedRoute)
     metrics = Metrics(gateway.cluster)
 
+    # This lists the nodes that came to join the job `name` without a valid token.
     @router.get(LOCKED_OUT_PATH, include_in_schema=False)
     async def locked_out(name: str = "") -> dict[str, list[str]]:
         return {"nodes": gateway.locked_out.nodes(name)}
@@ -155,9 +163,11 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
         is_form = request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded")
         session = keys.new_session(_parse_token(await request.body(), is_form=is_form), time.time())
         if session is None:
-            wait = wrong.record_failure(request.client.host if request.client else "", "wrong token for the dashboard")
-            if wait:
-                return rate_limit_response(wait)
+            retry_after_s = wrong.record_failure(
+                request.client.host if request.client else "", "wrong token for the dashboard"
+            )
+            if retry_after_s:
+                return rate_limit_response(retry_after_s)
             return errors.error_response(401, "invalid token", "`zrun token JOB` prints it")
 
         response = RedirectResponse("/", 303) if is_form else Response(status_code=204)

@@ -33,8 +33,9 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         """Yield the details of the `watched` jobs, and a summary of any other job that changes.
 
         The feed's first batch lists every job, changed or not. Summaries are sent only after it, once `begun` is true.
+        `allowed` tells whether the client's credential is still valid.
         """
-        sent_versions: dict[str, int] = {}
+        sent_event_by_job: dict[str, int] = {}
         async for changed in changes.changed(allowed=allowed):
             for version, name in changed:
                 record = cluster.jobs.get(name)
@@ -42,8 +43,8 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                     continue  # evicted while earlier events were being sent
                 if name in watched:
                     last_event, history = feed.history_json(record)
-                    if sent_versions.get(name) != last_event:
-                        sent_versions[name] = last_event
+                    if sent_event_by_job.get(name) != last_event:
+                        sent_event_by_job[name] = last_event
                         yield event("story", history)
                     yield event("now", feed.live_json(record, version))
                 elif begun:

@@ -43,6 +43,7 @@ class DashboardFeed:
     def history_json(self, job: JobRecord) -> tuple[int, str]:
         """Return the number of the job's latest event, and its history as JSON."""
         cached = self._history_cache.get(job.id)
+        # `decided` is the number of the newest event that the job's machine has handled.
         if cached is None or cached[0] != job.decided:
             cached = self._history_cache[job.id] = (job.decided, _to_json(job.views.history()))
         return cached
@@ -51,6 +52,7 @@ class DashboardFeed:
         """Build the live update: the ranks' progress, the current warnings and the charts' newest point."""
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
         stragglers = [] if job.state.over else job.watch.stragglers.now
+        # `disorder` is a warning that the script's collective timeout would expire before the watchdog acts.
         timeout_conflicts = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
         return {
             **view,
@@ -68,10 +70,10 @@ class DashboardFeed:
     def nodes(self, job: JobRecord) -> list[JobNode]:
         """Return the job's nodes in rank order, followed by those without ranks."""
         assigned = job.state.current.nodes if job.state.current is not None else ()
-        ranges = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
+        range_by_node = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
         job_nodes: list[JobNode] = []
-        for name in [*assigned, *sorted(job.state.nodes.keys() - ranges.keys())]:
-            first, count = ranges.get(name, (0, 0))
+        for name in [*assigned, *sorted(job.state.nodes.keys() - range_by_node.keys())]:
+            first, count = range_by_node.get(name, (0, 0))
             job_nodes.append({**self._node(job, name), "first": first if count else None, "ranks": count})
         return job_nodes
 
@@ -80,20 +82,24 @@ class DashboardFeed:
         assigned = job.state.current.nodes if job.state.current is not None else ()
         table = self._cluster.table.nodes
         node_entries = [table[name] for name in assigned if name in table]
-        latest = [node_entry.job(job.id) for node_entry in node_entries]
+        latest_reports = [node_entry.job(job.id) for node_entry in node_entries]
         # Once the ranks have gone, only an earlier report still describes them.
-        last = [node_entry.last(job.id) for node_entry in node_entries]
-        copies = [(report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest]
+        reports_with_rows = [node_entry.last(job.id) for node_entry in node_entries]
+        copies = [
+            (report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest_reports
+        ]
 
         return LiveReports(
             blocks=[self._block(job, name) for name in assigned],
-            total_steps=max((report.total_steps for report in last if report), default=0),
-            metrics=next((report.metrics for report in [*latest, *last] if report and report.metrics), {}),
-            warnings=[text for report in latest if report for text in report.warnings],
-            left_behind=[text for report in latest if report for text in report.left_behind],
+            total_steps=max((report.total_steps for report in reports_with_rows if report), default=0),
+            metrics=next(
+                (report.metrics for report in [*latest_reports, *reports_with_rows] if report and report.metrics), {}
+            ),
+            warnings=[text for report in latest_reports if report for text in report.warnings],
+            left_behind=[text for report in latest_reports if report for text in report.left_behind],
             copies=copies if len(copies) == len(assigned) else (),
-            missing_mirrors=[report.missing_mirror for report in latest if report],
-            mirrored_step=min((report.mirrored_step if report else 0 for report in latest), default=0),
+            missing_mirrors=[report.missing_mirror for report in latest_reports if report],
+            mirrored_step=min((report.mirrored_step if report else 0 for report in latest_reports), default=0),
             saves=job.series.saves.seconds,
             standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
             standstill=job.views.standstill.latest,
@@ -108,17 +114,25 @@ class DashboardFeed:
             return NodeRows(name, b"", silent=True, planned=planned)
 
         latest = node_entry.job(job.id)
-        last = node_entry.last(job.id)
+        report_with_rows = node_entry.last(job.id)
         rows = latest.rows if latest is not None and latest.attempt == attempt else b""
-        if not rows and last is not None and last.attempt == attempt and (job.state.over or not node_entry.connected):
-            rows = last.rows
+        if (
+            not rows
+            and report_with_rows is not None
+            and report_with_rows.attempt == attempt
+            and (job.state.over or not node_entry.connected)
+        ):
+            rows = report_with_rows.rows
 
         member = job.state.nodes.get(name)
-        silent = not job.state.over and (not node_entry.connected or (member is not None and member.silent))
-        return NodeRows(name, rows, max(0.0, self._cluster.clock.now() - node_entry.came), silent, planned)
+        is_silent = not job.state.over and (not node_entry.connected or (member is not None and member.silent))
+        return NodeRows(name, rows, max(0.0, self._cluster.clock.now() - node_entry.came), is_silent, planned)
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
-        """Return a node's state and resources. `faults` counts recent faults attributed to it."""
+        """Return a node's state and resources.
+
+        `faults` counts the recent faults attributed to it, and `closed` says why no attempt may start there.
+        """
         cluster = self._cluster
         now = self._cluster.clock.now()
         node_entry = cluster.table.nodes.get(name)

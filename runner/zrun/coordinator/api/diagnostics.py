@@ -107,6 +107,7 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
         ]
 
         check = NodeCheck(cluster, idle, CheckSettings(body.timeout_s, python=body.python, workdir=body.workdir))
+        # The cluster passes the agents' replies to the checks in this set.
         cluster.node_checks.requested.add(check)
         try:
             while (verdict := check.poll()) is None:  # noqa: ASYNC110 - deadlines and disconnects signal nothing

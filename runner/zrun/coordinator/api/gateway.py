@@ -38,6 +38,7 @@ class LockedOut:
 
     def __init__(self) -> None:
         self._nodes: dict[str, str] = {}
+        """Node name -> the name of the job that it wanted to join."""
 
     def note(self, path: str) -> None:
         """Called with the path of each request that had no valid token."""
@@ -76,6 +77,7 @@ class Gateway:
         self._launch_routes = serve_launch(commands, self._pass_to_api)
         self._agents = agents_endpoint(cluster, self.admission)
 
+        # The middleware passes authenticated requests to `route`, and counts wrong tokens in the rate limiter.
         self._auth = AuthMiddleware(self.route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
         self._auth.accepts_agent_token = self.admission.accepts_agent_token
         self.locked_out = LockedOut()

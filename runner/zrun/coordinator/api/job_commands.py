@@ -98,6 +98,7 @@ def job_commands_router(commands: Commands) -> APIRouter:
     @router.post("/{job}/stacks", status_code=202)
     async def stacks(record: JobRecord = requested_job) -> StacksRequested:
         """Request stack dumps of all ranks. GET the same path shortly afterwards to read them."""
+        # The agents write the dumps into a new folder, which is named by the time to the millisecond.
         name = datetime.now(UTC).strftime("%Y%m%d-%H%M%S-%f")[:-3]
         nodes = request_stacks(commands.cluster, record.id, str(folder_of(record.folder) / name))
         if not nodes:

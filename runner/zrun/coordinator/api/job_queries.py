@@ -51,7 +51,10 @@ Level = Literal["debug", "info", "warning", "error", "critical"]
 
 
 def job_finder(cluster: ClusterState) -> Any:
-    """Return a dependency that resolves `{job}`: an id, a unique prefix, or a name (the latest such job)."""
+    """Return a dependency that resolves `{job}`: an id, a unique prefix, or a name (the latest such job).
+
+    A route gives it as a parameter's default, and FastAPI then passes the JobRecord in that parameter.
+    """
 
     async def find(job: str) -> JobRecord:
         record = cluster.find(job)
@@ -160,6 +163,7 @@ def _add_history(router: APIRouter, requested_job: Any) -> None:
 
     @router.get("/{job}/describe")
     async def describe(request: Request, record: JobRecord = requested_job) -> JobDescription:
+        # A viewer, such as the dashboard, gets `shown_spec`, in which credentials are masked.
         return record.views.describe(record.shown_spec if is_for_viewer(request.scope) else record.spec)
 
     @router.get("/{job}/batches")
@@ -210,8 +214,10 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
 
 def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, Any]:
     checkpoints = parse_location(record.spec.checkpoint.dir, record.folder.root)
-    latest = int(record.views.status().get("step") or 1)
-    return look_up(record.folder, checkpoints, list(record.state.quarantined), step=step, batch=batch, latest=latest)
+    latest_step = int(record.views.status().get("step") or 1)
+    return look_up(
+        record.folder, checkpoints, list(record.state.quarantined), step=step, batch=batch, latest=latest_step
+    )
 
 
 def _lines(record: JobRecord, query: logs.LogQuery, line_filter: Filter) -> LogLines:

@@ -54,6 +54,7 @@ def serve_launch(commands: Commands, full_api: ASGIApp) -> ASGIApp:
             except ClientDisconnect:
                 return
             response = await _execute(commands, request, record, command, body)
+            # A response is itself an ASGI application. Without one, the full API gets the request.
             responder = response or full_api
             await responder(scope, _replay(body, receive), send)
         else:
@@ -85,6 +86,7 @@ def _who(request: Request) -> str:
 
 
 def _is_from_admin(scope: Scope) -> bool:
+    # Authentication has stored the token's rights under GRANT. A viewer needs the full API, which hides secrets.
     return scope["type"] == "http" and GRANT in scope and scope[GRANT].scope == "admin" and not is_for_viewer(scope)
 
 

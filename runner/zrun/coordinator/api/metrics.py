@@ -43,8 +43,8 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Metric]:
         now = self._cluster.clock.now()
         all_jobs = list(self._cluster.jobs.values())
-        ended = [job.state.ended_at for job in all_jobs]
-        jobs = [job for job, end in zip(all_jobs, ended, strict=True) if end is None or now - end < FORGET_AFTER_S]
+        end_times = [job.state.ended_at for job in all_jobs]
+        jobs = [job for job, end in zip(all_jobs, end_times, strict=True) if end is None or now - end < FORGET_AFTER_S]
         yield from self._of_cluster(all_jobs)
         yield from _states(jobs)
         yield from _progress(jobs, now)
@@ -182,7 +182,7 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
     age = _gauge("zrun_node_worst_rank_age_seconds", "Time since the most stalled rank made progress.", "node")
     step = _gauge("zrun_node_worst_rank_step_seconds", "Latest step time of the node's slowest rank.", "node")
 
-    live = {job.id: job.state.attempt for job in jobs if not job.state.over}
+    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.over}
     for node_entry in nodes:
         if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
             continue
@@ -193,8 +193,9 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
         heard.add_metric([node_entry.node], max(0.0, now - node_entry.came))
         if node_entry.vitals.memory_bytes:
             free.add_metric([node_entry.node], node_entry.vitals.memory_free_bytes)
-        for job, worst_rank in _worst(node_entry, live).items():
+        for job, worst_rank in _worst(node_entry, attempt_by_live_job).items():
             ranks.add_metric([job, node_entry.node], worst_rank.ranks)
+            # The rank's age is as of the report, so the report's own age is added.
             age.add_metric([job, node_entry.node], worst_rank.age_s + max(0.0, now - node_entry.came))
             step.add_metric([job, node_entry.node], worst_rank.step_s)
     yield from (up, heard, free, ranks, age, step)
@@ -208,13 +209,13 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
     shm = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
     size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
 
-    live = {job.id: job.state.attempt for job in jobs if not job.state.over}
+    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.over}
     for node_entry in nodes:
         report = node_entry.report if node_entry.connected else None
         if report is None:
             continue
         for job in report.jobs:
-            usage = node_entry.usage(job, live[job]) if job in live else None
+            usage = node_entry.usage(job, attempt_by_live_job[job]) if job in attempt_by_live_job else None
             if usage is None or not usage.ranks:
                 continue
 
@@ -222,9 +223,9 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
             host.add_metric(labels, max(rank.host_bytes for rank in usage.ranks))
             if on_gpus := [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]:
                 gpu.add_metric(labels, max(on_gpus))
-            nearest = min(usage.ranks, key=lambda rank: rank.open_files_limit - rank.open_files)
-            files.add_metric(labels, nearest.open_files)
-            limit.add_metric(labels, nearest.open_files_limit)
+            nearest_to_limit = min(usage.ranks, key=lambda rank: rank.open_files_limit - rank.open_files)
+            files.add_metric(labels, nearest_to_limit.open_files)
+            limit.add_metric(labels, nearest_to_limit.open_files_limit)
             shm.add_metric(labels, usage.shm_bytes)
             size.add_metric(labels, usage.shm_limit_bytes)
     yield from (host, gpu, files, limit, shm, size)
@@ -236,13 +237,14 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
 
     problem = gauge("zrun_node_hardware_problem", "1 while a GPU or the health command reports a problem.")
     quarantined = gauge("zrun_node_quarantined", "1 while the node is quarantined.")
-    busy = gauge("zrun_node_gpu_utilization_ratio", "Mean utilization of the node's GPUs.")
+    utilization = gauge("zrun_node_gpu_utilization_ratio", "Mean utilization of the node's GPUs.")
     used = gauge("zrun_node_gpu_memory_used_bytes", "Memory in use on all of the node's GPUs.")
     total = gauge("zrun_node_gpu_memory_bytes", "Memory of all of the node's GPUs.")
 
     for node_entry in list(cluster.table.nodes.values()):
         if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
             continue
+        # `closed` returns the reason for the node's quarantine, or "".
         quarantined.add_metric([node_entry.node], bool(cluster.roster.closed(node_entry.node, now)))
         problem.add_metric([node_entry.node], bool(node_entry.vitals.hardware_problem))
         gpus = node_entry.vitals.gpu_readings if node_entry.connected else ()
@@ -250,8 +252,8 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
             used.add_metric([node_entry.node], sum(gpu.memory_used_bytes for gpu in gpus))
             total.add_metric([node_entry.node], sum(gpu.memory_bytes for gpu in gpus))
         if rates := [gpu.utilization for gpu in gpus if gpu.utilization is not None]:
-            busy.add_metric([node_entry.node], sum(rates) / len(rates))
-    yield from (problem, quarantined, busy, used, total)
+            utilization.add_metric([node_entry.node], sum(rates) / len(rates))
+    yield from (problem, quarantined, utilization, used, total)
 
 
 def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:

@@ -47,6 +47,7 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
         if node not in cluster.table.nodes:
             raise NotFoundError(f"no node {node[:80]!r} on this coordinator", "`zrun ls --nodes` lists all nodes")
         who = f"http {request.client.host}" if request.client else "http"
+        # The event belongs to no job. Once it is committed, the scheduler must run again to offer the node.
         await cluster.until_committed(cluster.emit(None, NodeCleared(node, who)))
         cluster.scheduler.touch()
         return _describe_node(cluster, cluster.table.nodes[node])
@@ -94,12 +95,15 @@ def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
 
 
 def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
-    """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node."""
+    """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node.
+
+    `boot` identifies one start of the agent. The cluster and the job must both still know the node by that start.
+    """
     record = cluster.live.get(job)
     node_entry = cluster.table.nodes.get(node)
     # The job forgets a node's last report once it has been told that the node is gone or silent.
-    heard = record.journaled.heard.get(node) if record is not None else None
-    if node_entry is None or heard is None or not node_entry.boot == heard.boot == boot:
+    journaled_report = record.journaled.heard.get(node) if record is not None else None
+    if node_entry is None or journaled_report is None or not node_entry.boot == journaled_report.boot == boot:
         return False
 
     # Only the first renewal since the agent's last report is logged.

@@ -30,6 +30,9 @@ class Health(TypedDict):
     status: str
 
 
+# --- jobs and commands
+
+
 class JobList(TypedDict):
     jobs: list[JobSummary]
     total: int
@@ -49,6 +52,9 @@ class CommandAccepted(JobAccepted):
     """`event` is the command's number in the journal."""
 
     event: int
+
+
+# --- profiles, stacks and incidents
 
 
 class OperatorTime(TypedDict):
@@ -107,6 +113,9 @@ class IncidentReport(IncidentFields, IncidentEvidence):
     stack_groups: list[StackGroup]
 
 
+# --- checkpoints, events, batches and logs
+
+
 class StoredCheckpoint(TypedDict):
     """A directory in `checkpoint.dir`. Nullable keys are null if it has no readable manifest."""
 
@@ -156,6 +165,9 @@ class LogLines(TypedDict):
     ranks: list[int]
     lines: list[dict[str, Any]]
     cursor: NotRequired[str]
+
+
+# --- the dashboard
 
 
 class LiveUpdate(LiveStatus):
@@ -244,6 +256,9 @@ class AttemptExits(TypedDict):
     job: str
     attempt: int
     ends: list[ExitGroup]
+
+
+# --- the cluster's nodes
 
 
 class ClusterNode(NodeFields):

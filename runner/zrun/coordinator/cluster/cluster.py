@@ -77,6 +77,7 @@ class Cluster(ClusterState):
         self.scheduler = Scheduler(self, counted=counted)
         self.wall: Callable[[], float] = time.time
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
+        """Receives each agent's answer to a request for diagnostics. api/diagnostics.py sets it."""
         self.node_checks = NodeChecks(self)
         self._reporters: dict[str, NodeEntry] = {}
         """Job -> a node that has sent a heartbeat for it since the last `check_progress`."""
@@ -97,6 +98,7 @@ class Cluster(ClusterState):
 
     def restore(self, n: int, saved_state: SavedState) -> None:
         """Restore a job from its saved state at event `n`; its earlier events are not replayed."""
+        # Recreate the journal entry of the job's submission, from which `environments.open` builds its record.
         number, at, wall = saved_state.opened
         entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
         job = self.environments.open(entry, self.file_writer, self.table, self.clock, saved_state)
@@ -133,6 +135,7 @@ class Cluster(ClusterState):
     def _expect_nodes(self, job: JobRecord) -> None:
         """Enter the job's nodes as just disconnected, so that the coordinator's downtime is not their silence."""
         for name, member in job.state.nodes.items():
+            # The job has heard from this node's agent, whose start `boot` identifies, and has not lost the node since.
             if member.boot and not member.gone:
                 node_entry = NodeEntry(name, member.boot, heard=self.silence.now, came=self.clock.now())
                 node_entry.connected = False
@@ -148,7 +151,7 @@ class Cluster(ClusterState):
         link.reports += 1
         node_entry = self.table.take(self.environments.redacted(report), self.silence.now, self.clock.now())
         if node_entry is None:
-            return
+            return  # the report is stale, or comes from an earlier start of the agent
         is_first = link.reports == 1
 
         self._check_health(node_entry, report.at)
@@ -181,6 +184,7 @@ class Cluster(ClusterState):
         """
         decoded = decode_beat(packed)
         beat = self.environments.redacted_beat(decoded)
+        # The table stores the packed form. Pack again only if the job has secrets, which were just removed.
         if beat is not decoded:
             packed = pack(beat)
 
@@ -204,11 +208,12 @@ class Cluster(ClusterState):
         for name, node_entry in reporters.items():
             with self._progress_errors.job(name):
                 source = self._node_to_inspect(name, node_entry)
-                # A node that has reconnected but not reported yet would wrongly look idle.
+                # The serial is 0 if the node has reconnected but not reported yet. It would then wrongly look idle.
                 if source is not None and source.serial and self.table.nodes.get(source.node) is source:
                     self.emit_node_events(source)
                     self.schedule()
                 elif name in self.jobs:
+                    # There is nothing to journal, but the dashboard's streams should show the new heartbeats.
                     self.changed(name)
 
     def record_progress(self, job: JobRecord) -> None:
@@ -220,6 +225,7 @@ class Cluster(ClusterState):
 
         job.journaled.looked_at = now
         step = self.table.completed(job.id, attempt.number, attempt.nodes)
+        # `verified` is the attempt and step of the newest journaled progress.
         if step and job.journaled.verified < (attempt.number, step):
             self.emit(job.id, ProgressVerified(attempt.number, step))
 
@@ -240,6 +246,7 @@ class Cluster(ClusterState):
                 if attempt_number == attempt.number and node in journaled.heard:
                     return self.table.nodes.get(node)
 
+        # Look until the attempt's first step is journaled, and from then on at intervals, for its progress.
         is_due = journaled.started != attempt.number or now - journaled.verified_at >= VERIFY_EVERY_S
         if is_due and journaled.may_scan_rows(len(attempt.assignments), now):
             return node_entry
@@ -256,9 +263,10 @@ class Cluster(ClusterState):
                 self.send_order(node_entry.node)
 
     def _check_health(self, node_entry: NodeEntry, at: float) -> None:
-        unfit = eligibility.check_health(node_entry, at, self.wall(), self.silence.now)
-        if unfit != node_entry.unfit:
-            node_entry.unfit = unfit
+        """Update `unfit`, the node's health problem. `at` is the time on the node's clock, which may be skewed."""
+        problem = eligibility.check_health(node_entry, at, self.wall(), self.silence.now)
+        if problem != node_entry.unfit:
+            node_entry.unfit = problem
             self.log.info("node checked", node=node_entry.node, why=node_entry.unfit or "healthy again")
             self.scheduler.touch()
 
@@ -332,6 +340,7 @@ class Cluster(ClusterState):
                 job.offers[node] = devices
                 self.shares.setdefault(node, set()).add(job.id)
 
+        # Tell the job if the reason for which it waits for nodes has changed.
         if allocation.why != job.journaled.waits:
             self.emit(job.id, Waits(allocation.why))
         for node in new_nodes:
@@ -342,6 +351,7 @@ class Cluster(ClusterState):
         """Revoke the job's allocation of this node."""
         del job.offers[node]
         self.shares[node].discard(job.id)
+        # The job's machine needs to be told only if it still counts on this node.
         heard = job.journaled.heard.get(node)
         if heard is not None:
             node_entry = self.table.nodes.get(node)

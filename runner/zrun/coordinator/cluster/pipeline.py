@@ -83,8 +83,10 @@ class EventPipeline:
         self.events = 0
         """The number of events processed, including replayed ones."""
         self.on_decided: Callable[[str | None], None] = lambda _job: None
+        """Called after each new event, so that the loop can set its timer to the job's new deadline."""
         self._commit_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._pending: deque[tuple[Entry, list[tuple[JobRecord, list[Action]]]]] = deque()
+        """The uncommitted events, oldest first, each with the actions that every affected job has decided on."""
 
     def replay(self, entry: Entry) -> None:
         """Apply a journal entry during replay, without sending anything."""
@@ -97,6 +99,7 @@ class EventPipeline:
         entry = self._journal.append(job, self._state.clock.now(), event)
         self._pending.append((entry, self._decide(entry)))
         if self.trouble and not self._journal.shared:
+            # The local journal is failing. Run the actions now, as if the event had been committed.
             self.committed(entry.n)
         self.on_decided(job)
         return entry.n
@@ -129,6 +132,7 @@ class EventPipeline:
         for job in self._state.live.values():
             job.run_files.remark(self.committed_n, what, error=text)
         if text and self._pending and not self._journal.shared:
+            # Release the actions that were waiting for the failed commit.
             self.committed(self._pending[-1][0].n)
 
     def _decide(self, entry: Entry) -> list[tuple[JobRecord, list[Action]]]:
@@ -183,6 +187,7 @@ class EventPipeline:
                 case StrikeNode() if live:
                     self.emit(None, NodeStruck(action.node, action.why, action.hardware))
                 case SendDesiredState():
+                    # `give` stores the node's order, during a replay too, and returns whether it has changed.
                     if self._state.book.give(action.node, action.boot, job.id, action.order) and live:
                         self._dispatcher.send_order(action.node)
                 case RecordNodeFault() if live:
@@ -210,11 +215,11 @@ class EventPipeline:
         nodes = current.nodes if current is not None and current.number == attempt else ()
         node_entries = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
 
-        lines = {}
+        line_by_rank = {}
         for node_entry in node_entries:
             phases = node_entry.phase_names(job.id)
-            standings = node_entry.standings(job.id)
+            collective_positions = node_entry.standings(job.id)
             for row in node_entry.last_rows(job.id, attempt):
-                text = describe_rank(row, phases.get(row.rank, ""), standings.get(row.rank, ()))
-                lines[row.rank] = f"{text}, node {node_entry.node}\n"
-        return "".join(lines[rank] for rank in sorted(lines))
+                text = describe_rank(row, phases.get(row.rank, ""), collective_positions.get(row.rank, ()))
+                line_by_rank[row.rank] = f"{text}, node {node_entry.node}\n"
+        return "".join(line_by_rank[rank] for rank in sorted(line_by_rank))

@@ -101,15 +101,16 @@ class Scheduler:
         """Return why this job cannot use the node, or an empty string."""
         node_entry = self._cluster.table.nodes[node]
         member = job.state.nodes.get(node)
+        # The job's complaints about a node hold only until its agent restarts, which changes `boot`.
         if member is not None and member.unfit and member.boot == node_entry.boot:
             return f"could not start this job: {member.unfit}"
         if member is not None and member.excluded and member.boot == node_entry.boot:
             return f"is excluded: {member.excluded}"
 
         # An embedded job cannot queue for other nodes, so a quarantine only keeps it from growing onto this one.
-        running = not self.counted and job.state.stage not in NEEDS_NODES
-        if running and (quarantined := self._cluster.roster.closed(node, self._cluster.clock.now())):
-            return quarantined
+        is_running_embedded = not self.counted and job.state.stage not in NEEDS_NODES
+        if is_running_embedded and (quarantine_reason := self._cluster.roster.closed(node, self._cluster.clock.now())):
+            return quarantine_reason
         return check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
 
     def _finished_claims(self) -> list[ResourceRequest]:
@@ -124,6 +125,7 @@ class Scheduler:
                 if is_finished and job_report.doing not in DEAD:
                     nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].offers.get(name)
 
+        # Such a claim asks for 0 to 0 nodes. It only keeps other jobs off the resources that are still in use.
         return [
             ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, hungry=False, settled=nodes)
             for job, nodes in nodes_by_job.items()
@@ -157,8 +159,8 @@ class Scheduler:
 def _needs_allocation(claim: ResourceRequest) -> bool:
     """Return whether the job can use more nodes, or occupies one that is not allocated to it.
 
-    The latter happens when a lost node reports its old attempt. The job learns that those workers are gone only while
-    the node is allocated to it.
+    A job occupies an unallocated node when a lost node comes back and reports its old attempt. The node must then be
+    allocated again, or the job would never learn that those workers are gone.
     """
     wanted = claim.most + claim.spares + len(claim.spoiled)
     return claim.hungry or len(claim.settled) < wanted or not claim.settled.keys() <= claim.offered.keys()

@@ -102,17 +102,20 @@ class JobRecord:
 
         self._submitted = spec_from_dict(submitted.spec)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
-        """The credentials in this and earlier commands of the job. They are stored, but hidden from viewers."""
+        """What looks like a credential in the job's current and earlier commands.
+
+        Unlike declared secrets, these values are stored on disk. They are only hidden from viewers.
+        """
         self.journaled = saved_state.told if saved_state else EventSummary()
         self.profiles: dict[str, Profile] = {}
         """The newest requests of `zrun profile`, by name."""
         self.offers: dict[str, Devices] = {}
-        """Nodes that it may use, with its GPUs there."""
+        """The nodes that the scheduler has allocated to the job, each with the job's GPUs there."""
 
         self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted))
         self.series = Series(self.folder, file_writer)
         self.decided = entry.n
-        """The newest event that its machine saw."""
+        """The number of the newest event that the job's machine has handled."""
         self.clock_from = saved_state.clock_from if saved_state else math.inf
         """The Unix time from which max_duration counts: the start of the launch's first attempt.
 
@@ -201,6 +204,7 @@ class JobRecord:
         if self.spec is not previous_spec:
             self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
         if self.state.attempt != previous_attempt:
+            # This starts the clock if it is still infinite. A later attempt leaves it unchanged.
             self.clock_from = min(self.clock_from, parse_timestamp(entry.wall))
             self.journaled.forget_before(self.state.attempt)
         if (self.state.attempt, len(self.state.incidents)) != (previous_attempt, previous_incidents):
@@ -253,6 +257,7 @@ class EnvironmentStore:
         """Build the job config for agents. It includes the workers' secrets, but not the `notify` URLs."""
         spec = job.spec
         secrets = {name: value for name, value in job.environment.secrets.items() if name in spec.secrets}
+        # `split_binary` sets apart the values that are not valid UTF-8, so that they can be sent as bytes.
         return JobConfig(
             job.id, str(job.folder.root), spec_to_dict(spec), dict(job.environment.env), secrets
         ).split_binary()

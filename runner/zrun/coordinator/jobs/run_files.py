@@ -74,10 +74,11 @@ class RunFiles:
         self._last_stored_event, self._lines_of_last_event = _find_last_event(folder.events)
         self._verdict_written: JobVerdict | None = None
         self.verdict_due: int | None = None
-        """The first event that may have changed the verdict since it was last written."""
+        """The number of the first event that may have outdated verdict.json, or None if no write is due."""
         self._versions: Counter[Path] = Counter()
+        """How often each file has been queued, which tells whether a failed write was its newest."""
         self._failed_writes: dict[Path, Any] = {}
-        """Failed writes, added by the writer thread."""
+        """The contents that could not be written, by file. The writer thread adds them."""
         self.roll_calls: dict[int, str] = {}
         """Incident number -> the state of every rank when the incident was opened."""
 
@@ -87,16 +88,16 @@ class RunFiles:
 
         # During a replay, skip the lines that an earlier coordinator has written.
         if entry.n < self._last_stored_event:
-            skip = len(lines)
+            stored_lines = len(lines)
         elif entry.n == self._last_stored_event:
-            skip = self._lines_of_last_event
+            stored_lines = self._lines_of_last_event
         else:
-            skip = 0
+            stored_lines = 0
 
-        for line in lines[skip:]:
+        for line in lines[stored_lines:]:
             text = json.dumps(self._redactor.value(line), ensure_ascii=False, default=str)
             self._file_writer.append_line(self.folder.root, self.folder.events, text)
-        if skip >= len(lines):
+        if stored_lines >= len(lines):
             return
 
         for action in actions:
@@ -123,6 +124,7 @@ class RunFiles:
 
     def retry_failed_writes(self) -> None:
         """Retry the writes that failed, for example on a full disk."""
+        # Entries are popped one by one, because the writer thread may add more in the meantime.
         for path, value in [self._failed_writes.popitem() for _ in range(len(self._failed_writes))]:
             self._enqueue(path, value)
 
@@ -179,6 +181,7 @@ def event_line(entry: Entry) -> dict[str, Any]:
         fields["ranks"] = [failure.get("rank") for failure in entry.event.failures]
     if isinstance(entry.event, Command) and entry.event.options:
         fields["options"] = sorted(entry.event.options)
+    # msgspec puts the event's type under the tag "e".
     name = fields.pop("e")
     return {"ts": entry.wall, "at": round(entry.at, 3), "n": entry.n, "event": name, **fields}
 
@@ -231,16 +234,16 @@ def _order(order: JobOrder) -> dict[str, Any]:
 
 def _find_last_event(path: Path) -> tuple[int, int]:
     """Return the number of the file's last event and how many lines it has there, or (0, 0) for a new file."""
-    last = count = 0
+    last_number = count = 0
     for line in read_backwards(path):
         number = line.get("n", line.get("because"))
         if "remark" in line or not isinstance(number, int):
             continue
-        if last and number != last:
+        if last_number and number != last_number:
             break
-        last = number
+        last_number = number
         count = count + 1
-    return last, count
+    return last_number, count
 
 
 def evidence_texts(incident: Incident, all_ranks: str = "") -> dict[str, str]:

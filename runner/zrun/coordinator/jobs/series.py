@@ -29,9 +29,10 @@ from zrun.wire.usage import NodeUsage
 
 FILE: Final = "series.json"
 FIRST_EVERY_S: Final = 1.0
+"""The interval of usage samples. At first each gets its own point, until the table has to merge them."""
 SAVE_EVERY_S: Final = 10.0
 SPEED_WINDOW_S: Final = 1800.0
-"""Long enough to include evaluations and saves."""
+"""The speed is averaged over this time, which is long enough to include evaluations and saves."""
 SHORTEST_WINDOW_S: Final = 2.0
 _AXES: Final = ("at_s", "attempt", "step")
 _STEP_TIME: Final = "step_s"
@@ -79,7 +80,7 @@ class Series:
         self._sampled_step = (0, 0)
         """The attempt and the step of the latest sample."""
         self._marks: deque[tuple[float, int]] = deque()
-        """When a step of the sampled attempt was first seen, and that step."""
+        """Pairs of (time first seen, step) in the sampled attempt. The oldest and the newest give the speed."""
 
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
@@ -107,9 +108,9 @@ class Series:
         """The speed in wall time, with everything that the script does between its steps."""
         if not self._marks:
             return None
-        began, first = self._marks[0]
-        ended, last = self._marks[-1]
-        return _round((last - first) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
+        began, first_step = self._marks[0]
+        ended, last_step = self._marks[-1]
+        return _round((last_step - first_step) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
 
     def add_reported(self, now: float, data: ChartData) -> None:
         """Add the chart data that an agent has sent. `now` is machine time."""
@@ -118,6 +119,7 @@ class Series:
         if data.loss is not None:
             self._take_loss(data.attempt, data.loss)
         for point in data.points:
+            # In an agent's message, a point's `at` is its age, since the agent has another clock.
             self._steps.add(data.attempt, point.x, max(0.0, now - point.at), self._charted(point.values))
         if data.rank_memory:
             self._usage.add(data.attempt, now, now, {"rank_memory_bytes": Summary.of_all(data.rank_memory)})
@@ -150,7 +152,8 @@ class Series:
 
         if row.step_s:
             values[_STEP_TIME] = Summary.of(row.step_s)
-            self._mark(now, row.step)  # so the first step, which may compile, does not count
+            # Only a step with a measured time is marked. That leaves out the first, which may compile.
+            self._mark(now, row.step)
         self._steps.add(attempt, row.step, now, values)
         self._touch()
 
@@ -253,6 +256,7 @@ class Series:
     def _charted(self, values: Mapping[str, Summary]) -> dict[str, Summary]:
         """Leave out the metrics beyond the limit, and those whose names are taken by other columns."""
         for name in values:
+            # The loss gets a chart even beyond the limit.
             has_room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
             if has_room and name not in (*_AXES, _STEP_TIME) and not name.endswith(_SUFFIXES):
                 self._names.add(name)

@@ -105,24 +105,31 @@ class WatchdogState:
     """
 
     learning: TimingStore
+
+    # The detectors of the current ranks.
     detector: HangDetector | None = None
     attempt: int = 0
     group: int = 0
     """Normally 0. If the script starts its own ranks, this numbers their successive process groups from 1."""
     since: float = 0.0
     stragglers: StragglerDetector = field(default_factory=StragglerDetector)
+
     quick_checked_at: float = -math.inf
-    """Time of a large attempt's last quick check; `looked_at` is that of its last full check."""
+    """When a large attempt last got a quick check for hangs."""
     looked_at: float = -math.inf
+    """When it last got a full check."""
     disorder: str = ""
     """A warning that the script's collective timeout would expire before the watchdog acts, or ""."""
     timed_at: float = -math.inf
     """When the ranks' time accounts, which say on what they have spent their time, were last read."""
+
     judged_deadline: float | None = None
-    """The last deadline of a stop for which it was decided whether the final save fits."""
+    """The deadline of a stop, once it has been judged whether the final save fits before it."""
     stop_steps: dict[int, int] = field(default_factory=dict)
     """By attempt, the step at which the final save is expected."""
+
     _slowness: tuple[int, SlownessWatch] | None = None
+    """An attempt's number, with its detectors of slowness."""
 
     def slowness_of(self, attempt: int) -> SlownessWatch:
         """Return the attempt's detectors of slowness, which are new for a new attempt."""

@@ -76,7 +76,7 @@ class JobViews:
         return current_speed(self._job, self.standstill.latest, self.series.steps_per_s)
 
     def look_for_standstill(self) -> None:
-        """Show the ranks' latest rows to the watch, if it is due. No row is unpacked."""
+        """Pass the ranks' latest rows to `standstill`, if a check is due. No row is unpacked."""
         job = self._job
         now = self._clock.now()
         if job.current is None or not self.standstill.is_due(now, len(job.current.nodes)):
@@ -103,11 +103,13 @@ class JobViews:
         if not self._job.over:
             view["steps_per_s"] = self.steps_per_s
             view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.now]
+            # `disorder` warns that the script's collective timeout would expire before the watchdog acts.
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
         return self._with_timestamps(self._with_restored(view))
 
     def summary(self) -> JobSummary:
         """Return the job's row in the job list. The list is read often, so no rank rows are unpacked."""
+        # The summary is built without node reports. Their step and total are filled in below.
         view = job_summary(self._job, {}, submitted_unix=self._submitted)
         assigned = self._job.current.nodes if self._job.current is not None else ()
         node_entries = [self._table.nodes[name] for name in assigned if name in self._table.nodes]
@@ -176,8 +178,8 @@ class JobViews:
         for attempt, record in zip(attempts, self._job.attempts[-len(attempts) or None :], strict=True):
             attempt["at"] = self.walls.get(record.ordered_at, attempt["at"])
         for incident in incidents:  # by id: the view omits healthy pauses
-            known = self._job.incidents[incident["id"] - 1]
-            incident["at"] = self.walls.get(known.opened_at, incident["at"])
+            incident_record = self._job.incidents[incident["id"] - 1]
+            incident["at"] = self.walls.get(incident_record.opened_at, incident["at"])
         return view
 
     def _limits(self) -> list[Limit]:
@@ -191,16 +193,16 @@ class JobViews:
     def _first_steps(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
         current = self._job.current
-        known = self._measured
-        if current is None or (known is not None and known.get("attempt") == current.number):
-            return known
+        previous = self._measured
+        if current is None or (previous is not None and previous.get("attempt") == current.number):
+            return previous
 
         measurements = []
         for name in current.nodes:
-            last = self._table.nodes[name].last(self._job.job) if name in self._table.nodes else None
-            if last is None or last.attempt != current.number or not last.measured:
-                return known
-            measurements.append(last.measured)
+            report = self._table.nodes[name].last(self._job.job) if name in self._table.nodes else None
+            if report is None or report.attempt != current.number or not report.measured:
+                return previous
+            measurements.append(report.measured)
         self._measured = {**merge_measurements(measurements), "attempt": current.number}
         return self._measured
 
@@ -209,13 +211,14 @@ class JobViews:
         job = self._job.job
         attempt = self._job.attempt
         report = node_entry.job(job)
-        last = node_entry.last(job)
+        report_with_rows = node_entry.last(job)
         over = self._job.over
         shown_report = report
         if over and report is None:  # the node has released the job
-            shown_report = last
+            shown_report = report_with_rows
 
-        timed_report = last if over else report
+        # A rank's account says on what it has spent its time.
+        timed_report = report_with_rows if over else report
         accounts = unpack_accounts(timed_report.accounts) if timed_report and timed_report.attempt == attempt else {}
 
         return LiveNode(
@@ -223,7 +226,8 @@ class JobViews:
             heard_s=max(0.0, now - node_entry.came),
             connected=node_entry.connected,
             rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
-            total_steps=(report.total_steps if report else 0) or (last.total_steps if last else 0),
+            total_steps=(report.total_steps if report else 0)
+            or (report_with_rows.total_steps if report_with_rows else 0),
             metrics=shown_report.metrics if shown_report else {},
             phase_names=node_entry.phase_names(job),
             warnings=shown_report.warnings if shown_report else (),

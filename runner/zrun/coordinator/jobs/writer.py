@@ -22,6 +22,7 @@ class FileWriter:
     def __init__(self, log: FilteringBoundLogger) -> None:
         self._log = log
         self._work: queue.SimpleQueue[tuple[Path, Path, Callable[[], None]] | None] = queue.SimpleQueue()
+        """Tasks as (run directory, file, function). A mere callback has empty paths, and None ends the thread."""
         self._lines: dict[Path, list[str]] = {}
         """Pending lines per file, batched because a thousand nodes may start at once."""
         self._lock = threading.Lock()
@@ -34,6 +35,7 @@ class FileWriter:
         with self._lock:
             is_first = path not in self._lines
             self._lines.setdefault(path, []).append(line)
+        # Otherwise a task for this file is queued already, and will write this line too.
         if is_first:
             self._work.put((folder, path, lambda: self._append_all(folder, path)))
 

@@ -2,6 +2,8 @@
 
 The owner rewrites a small file periodically. A contender takes over once the file has been unchanged for a full lease
 on its own clock, so clocks are never compared.
+
+The file has one line, `HOST PID RANDOM_ID COUNT`. Each renewal increases the count.
 """
 
 import contextlib
@@ -25,9 +27,10 @@ class LeaseFile:
     def __init__(
         self, path: Path, on_lost: Callable[[], None], *, lease_s: float = LEASE_S, guarded: Path | None = None
     ) -> None:
-        """Raises BlockingIOError if its owner is alive, OSError if the folder cannot be written.
+        """Raises BlockingIOError if the lease has a live owner, and OSError if the folder cannot be written.
 
-        If the `guarded` file disappears along with the lease, both were deleted and nobody has taken over.
+        `guarded` is the file that the lease protects. If both files disappear, they were deleted together, and the
+        lease does not count as lost.
         """
         self._path = path
         self._guarded = guarded

@@ -36,7 +36,10 @@ _decoder: msgspec.msgpack.Decoder[Event] = msgspec.msgpack.Decoder(Event)
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One journaled fact: `at` in machine seconds, `wall` RFC 3339 UTC, `job` None = the whole cluster."""
+    """One journaled event, with its number `n`. `job` is None if it concerns the whole cluster.
+
+    `at` is its time in seconds on the state machines' clock, and `wall` its RFC 3339 timestamp in UTC.
+    """
 
     n: int
     job: str | None
@@ -137,15 +140,17 @@ class Journal:
         """
         errors: tuple[type[Exception], ...] = (*self._store.errors, ValueError)
         try:
-            last, count, at = self._store.last()
-            if last != count:
-                raise self._store.damaged(f"{last - count} of {last} events are missing")
+            last_n, count, at = self._store.last()
+            # Events are numbered from 1 without gaps.
+            if last_n != count:
+                raise self._store.damaged(f"{last_n - count} of {last_n} events are missing")
             for row in self._store.rows():
                 if (entry := self._decode(row, on_damage)) is not None:
                     self.last_at = entry.at
                     yield entry
-            self.last_n = last
-            self._next = last + 1
+            self.last_n = last_n
+            self._next = last_n + 1
+            # The newest event may be covered by a saved state, and so not be yielded. Use its time unless damaged.
             self.last_at = at if isinstance(at, float) else self.last_at
         except errors as error:
             raise self._store.damaged(_cause(error)) from error
@@ -183,6 +188,7 @@ class Journal:
 
     def _decode(self, row: EventRow, on_damage: Callable[[DamagedRow], None] | None) -> Entry | None:
         try:
+            # The timestamp is parsed only to detect damage.
             datetime.fromisoformat(row.wall)
             return Entry(row.n, row.job, float(row.at), row.wall, _decoder.decode(row.event))
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:

@@ -29,15 +29,18 @@ from zrun.coordinator.journal.store import TABLES, JournalError, LeadLostError, 
 from zrun.core.errors import UsageError
 
 LOCK: Final = 0x7A72756E
-"""The first half of the lock's name, `zrun`; the other is the schema, so that several clusters can share a database."""
+"""The first of the advisory lock's two keys: "zrun" in ASCII.
+
+The second is a hash of the schema's name, so that several clusters can share a database.
+"""
 FROZEN_S: Final = 4.0
 """A leader without a heartbeat for this long is considered frozen."""
 REPLAY_S: Final = 120.0
 """The heartbeat timeout while the leader replays the journal."""
 _SESSION: Final = {"tcp_keepalives_idle": "2", "tcp_keepalives_interval": "1", "tcp_keepalives_count": "2"}
-"""The server notices within 4 s that a leader's machine is gone."""
+"""With these settings, the server notices within 4 s that a leader's machine is gone."""
 _TRANSACTION: Final = {"lock_timeout": "5s", "idle_in_transaction_session_timeout": f"{FROZEN_S:.0f}s"}
-"""A coordinator that freezes in a transaction does not keep its row locks."""
+"""With these settings, a coordinator that freezes in a transaction loses its row locks."""
 _CLIENT: Final = {
     "connect_timeout": 3,
     "keepalives_idle": 2,
@@ -131,8 +134,9 @@ class PostgresStore(Store):
             if not _try_lock(connection, pid):
                 return False
 
-            present = filter(sa.inspect(connection).has_table, TABLES)
-            prepare(_TextConnection(connection), self._name, present, _TYPES)
+            existing_tables = filter(sa.inspect(connection).has_table, TABLES)
+            # Create the missing tables, and check the journal's format.
+            prepare(_TextConnection(connection), self._name, existing_tables, _TYPES)
             if _lock_row(connection) != leader:
                 # Another coordinator has written the row since we read it.
                 return False
@@ -173,7 +177,9 @@ class PostgresStore(Store):
         connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(sa.exc.SQLAlchemyError):
-                if not self._own.pid:  # resign, so that the follower need not wait for the heartbeat timeout
+                # Behind a pooler, no released lock shows that we have gone. Clear the row instead, so that the follower
+                # need not wait for the heartbeat timeout.
+                if not self._own.pid:
                     _configure(connection, _TRANSACTION, local=True)
                     if _lock_row(connection).who == self._own.who:
                         _publish(connection, Leader())
@@ -186,7 +192,7 @@ class PostgresStore(Store):
         connection = self._engine.connect()
         cleanup.callback(_disconnect, connection)
         _configure(connection, _TRANSACTION, local=True)
-        pid, path = connection.execute(sa.text("SELECT pg_backend_pid(), current_setting('search_path')")).one()
+        pid, search_path = connection.execute(sa.text("SELECT pg_backend_pid(), current_setting('search_path')")).one()
 
         driver: Any = connection.connection.driver_connection
         if pid == driver.info.backend_pid:  # a pooler announces a made-up pid
@@ -194,7 +200,7 @@ class PostgresStore(Store):
             return connection, pid
 
         requested_path = re.search(r"search_path=(\S+)", driver.info.options)
-        if requested_path and requested_path[1] != path.replace(" ", ""):
+        if requested_path and requested_path[1] != search_path.replace(" ", ""):
             raise JournalError(
                 f"the connection pooler at {self._name} ignores search_path, so another journal would be used",
                 "set it with ALTER ROLE … SET search_path, or connect directly",
@@ -235,6 +241,7 @@ class PostgresStore(Store):
             if not _try_lock(connection, pid):
                 # The holder is our own dead connection, or a coordinator that is taking over.
                 connection.execute(_TERMINATE_HOLDER, {"pid": self._own.pid})
+                # The journal retries after this kind of error.
                 raise sa.exc.OperationalError("the lead", None, ConnectionError("an old connection still has the lock"))
             connection.commit()
             cleanup.pop_all()
@@ -258,6 +265,7 @@ def _try_lock(connection: sa.Connection, pid: int) -> bool:
 
 
 def _configure(connection: sa.Connection, settings: dict[str, str], *, local: bool) -> None:
+    """Apply server settings: with `local` for this transaction, and otherwise for the session."""
     connection.execute(sa.select(*(sa.func.set_config(name, value, local) for name, value in settings.items())))
 
 

@@ -137,7 +137,7 @@ class SqliteStore(Store):
     """
 
     shared = False
-    errors = (sqlite3.Error, OSError)  # the second if the server of the lease is unreachable
+    errors = (sqlite3.Error, OSError)  # OSError if the lease cannot be read, because its file server is unreachable
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
         self._path = path
@@ -185,6 +185,7 @@ class SqliteStore(Store):
         return contextlib.nullcontext(self._connected())
 
     def _writing(self) -> AbstractContextManager[sqlite3.Connection]:
+        # Restore a deleted file first, if that was requested.
         self.beat()
         return self._transaction()
 
@@ -208,6 +209,7 @@ class SqliteStore(Store):
 
     def _copy_to(self, copy: Path) -> None:
         """Copy the database through the open connection, which can still read the deleted file."""
+        # Create the file ourselves, so that only its owner can read it. With unix-none, SQLite takes no file locks.
         os.close(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
         target = sqlite3.connect(f"{copy.absolute().as_uri()}?vfs=unix-none", uri=True)
         with contextlib.closing(target):

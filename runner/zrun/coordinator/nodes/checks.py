@@ -34,6 +34,7 @@ from zrun.wire.order import Examine
 from zrun.wire.report import Examined
 
 _ABSENT_S: Final = 10 * SILENT_S
+"""A node that has not reported for this long counts as absent from a check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,8 @@ class NodeCheck:
 
     Nodes are tested in pairs, which the pure `Check` chooses. The first node of a pair is asked first, and replies with
     the port on which it waits. The second is then sent to that port, and both report their outcome.
+
+    `replaceable` tells whether the job can do without some nodes. If so, the check need not await their overdue tests.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class NodeCheck:
         self._tests: dict[int, PairTest] = {}
         """The tests by their request number, which the agents' replies repeat."""
         self._asked: set[tuple[int, str]] = set()
+        """The request number and node of each request that was sent."""
         self._start_new_tests()
 
     def take(self, node: str, reply: Examined) -> None:
@@ -93,6 +97,7 @@ class NodeCheck:
         return verdict
 
     def _start_new_tests(self) -> None:
+        # `Check` only appends to its tests, so those beyond our count are new.
         for test in self._check.tests[len(self._tests) :]:
             number = secrets.randbits(62)  # so that a late reply to a previous coordinator matches no request
             self._tests[number] = test
@@ -176,7 +181,7 @@ class NodeChecks:
             job = self._cluster.live[name]
             spares = spares_to_check(job.state)
             if not spares or periodic.attempt != job.state.attempt:
-                periodic.check = None  # the restart may have interrupted it
+                periodic.check = None  # abandon it: a restart of the job may have put the spares to work
 
             if periodic.check is None and now >= periodic.due:
                 ready_spares = self._connected(job, spares)
@@ -199,16 +204,16 @@ class NodeChecks:
         """
         cluster = self._cluster
         state = job.state
-        starting = nodes_under_start_check(state)
-        last = (*state.current.nodes, *state.spares) if state.current is not None else ()
-        names = [name for name in starting or last if state.nodes[name].order is not None]
+        starting_nodes = nodes_under_start_check(state)
+        previous_nodes = (*state.current.nodes, *state.spares) if state.current is not None else ()
+        names = [name for name in starting_nodes or previous_nodes if state.nodes[name].order is not None]
 
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
         # After an incident, a node whose test is overdue may be set aside if the job can replace it. Under the rules
         # before Policy.V3, the check always waited for the full timeout.
-        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting)
+        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting_nodes)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""

@@ -62,7 +62,7 @@ class Link:
         self.node = node
         self.boot = boot
         self.opened = opened
-        """On the silence clock."""
+        """When the connection was opened, on the clock that leaves out the coordinator's own stalls."""
         self.frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
         self.closed_because = ""
         self.configured: set[str] = set()
@@ -75,7 +75,9 @@ class Link:
         self.peer_lists: PeerLists | None = None
         """Shortens orders by the peer lists that the agent already has. None if the agent does not keep them."""
         self.reports = 0
+        """The number of reports received over this connection."""
         self.reader = UpReader()
+        """Decodes the agent's frames."""
 
     def send(self, message: Down) -> None:
         """Send without blocking. A full queue closes the connection."""
@@ -107,6 +109,7 @@ class NodeOrders:
     jobs: dict[str, JobOrder] = field(default_factory=dict)
     sent_at: float = float("-inf")
     ack_due: float = float("-inf")
+    """The time from which the agent is owed its next acknowledgement."""
     lease_s: float = 0.0
     leased: bool = False
     """The last order sent runs an attempt under a lease."""
@@ -159,6 +162,7 @@ class OrderBook:
         self.nodes.clear()
         self.unconfirmed.clear()
         known = [(node, boot, job, order) for node, boot, job, order in orders if order is not None]
+        # An order's `because` is the number of the event that caused it, so the newest order is given last.
         for node, boot, job, order in sorted(known, key=lambda node_order: node_order[3].because):
             self.give(node, boot, job, order)
 
@@ -213,7 +217,10 @@ class OrderBook:
         return [node for node in self.unconfirmed if now - self.nodes[node].sent_at >= REPEAT_S]
 
     def owes_ack(self, node: str, now: float) -> bool:
-        """Return whether to acknowledge now. Otherwise schedule it if needed; frequent reports share one."""
+        """Return whether to acknowledge the node's report now.
+
+        If the acknowledgement will instead fall due before the next report can be expected, it is noted in `owed`.
+        """
         desired = self.nodes[node]
         if now >= desired.ack_due:
             return True
@@ -222,6 +229,7 @@ class OrderBook:
         return False
 
     def acked(self, node: str, now: float) -> None:
+        """Note that an acknowledgement was sent, and set the time of the next one."""
         desired = self.nodes[node]
         desired.ack_due = now + (ACK_LEASE * desired.lease_s if desired.leased else ACK_IDLE_S)
         self.owed.pop(node, None)

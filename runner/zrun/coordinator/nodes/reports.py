@@ -70,22 +70,25 @@ _OVER: Final = frozenset({Doing.FAILED, Doing.FINISHED, Doing.IDLE})
 class EventSummary:
     """A summary of the events that one job's machine has received. Journaled fields change only through `note`."""
 
+    # The nodes.
     heard: dict[str, NodeHeard] = field(default_factory=dict)
     """Each node's last journaled state. It is dropped when the node is gone or silent, or the coordinator restarts."""
     waits: str = ""
     """Why the job is waiting for nodes."""
     silent: set[str] = field(default_factory=set)
     """The nodes that were declared silent, and have not reported since."""
+
+    # The attempts: their failures, starts and progress.
     failures: dict[tuple[str, int], list[dict[str, Any]]] = field(default_factory=dict)
     """The ranks' failures, by node and attempt."""
     started: int = 0
     """The newest attempt that has made a first step."""
     origin_unknown: bool = False
-    """That attempt has not said where it resumed. It still may, if its first steps were a warm-up."""
+    """Whether the started attempt has yet to say where it resumed. A script may load its state after warm-up steps."""
     alive: int = 0
     """The newest attempt reported as started, with or without a step."""
     running_since: dict[int, float] = field(default_factory=dict)
-    """Attempt -> machine time at which all its nodes ran; not journaled, only delays."""
+    """By attempt, the machine time since which all its nodes have run. ALIVE_S counts from there; not journaled."""
     verified: tuple[int, int] = (0, 0)
     """The attempt and step of the newest journaled progress."""
     verified_at: float = 0.0
@@ -93,6 +96,8 @@ class EventSummary:
     """Time of the last full row scan of a large attempt; not journaled."""
     ended: dict[int, set[str]] = field(default_factory=dict)
     """By attempt, the nodes that have reported its end; not journaled."""
+
+    # The saves.
     saved: set[tuple[int, int, str]] = field(default_factory=set)
     """The attempt, step and tier of each checkpoint."""
     script_saved: tuple[int, int] = (0, 0)
@@ -102,17 +107,22 @@ class EventSummary:
     """The attempt, step and error of each failed save."""
     pruned: set[tuple[int, int]] = field(default_factory=set)
     """The attempt and step of each deleted checkpoint."""
+
+    # Warnings and hangs.
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
     """The risks to a resume that each attempt has reported."""
     bad_losses: dict[int, BadLoss] = field(default_factory=dict)
-    """The newest of each attempt."""
+    """Each attempt's newest bad loss, such as a NaN."""
     findings: dict[int, dict[str, bool]] = field(default_factory=dict)
     """By attempt and `Finding.key`, whether the finding is over."""
     suspected: Suspected | None = None
+    """The suspicion of a hang that has not been cleared, if any."""
     suspended: bool = False
     rolled: int = 0
     """The newest attempt in which a roll call explained a rank's failure."""
+
     duration_over: bool = False
+    """Whether the machine has been told that this launch has used up its max_duration."""
 
     def note(self, event: Event, at: float) -> None:
         """Record an event, live or replayed."""
@@ -189,7 +199,10 @@ class EventSummary:
         return nodes < LARGE_ATTEMPT_NODES or now - self.looked_at >= SCAN_S_PER_NODE * nodes
 
     def is_first_or_last_end(self, node: str, assignment: "Assignment") -> bool:
-        """Note that the attempt is over on a node. The first and the last such report must not wait for a scan."""
+        """Note that the attempt is over on a node, and return whether that node is the first or the last.
+
+        Those two reports get a scan regardless of the rate limit, so that the attempt's final step is journaled.
+        """
         ended = self.ended.setdefault(assignment.attempt, set())
         ended.add(node)
         return len(ended) == 1 or len(ended) >= len(assignment.nodes)
@@ -240,6 +253,7 @@ def derive_events(
 
     if report.failures and summary.failures.get((node_entry.node, report.attempt)) != report.failures:
         events.append(RankEnded(node_entry.node, report.attempt, report.failures, _age(node_entry, report)))
+    # A failure in the current attempt leads to a roll call, until one has explained it.
     if report.failures and report.attempt == assignment.attempt != summary.rolled:
         events += call_roll(job, table, assignment.attempt, assignment.nodes, report)
 
@@ -331,13 +345,13 @@ def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
     if (save := report.script_save) is not None and (report.attempt, save.step) > summary.script_saved:
         events.append(ScriptSaved(report.attempt, save))
 
-    failed = {  # deduplicated: every rank reports the failure
+    disk_full_by_failure = {  # deduplicated: every rank reports the failure
         (_as_int(failure.get("step")), str(failure.get("error", ""))): bool(failure.get("disk_full"))
         for failure in report.save_failures
     }
     events += [
         SaveFailed(report.attempt, step, error, full)
-        for (step, error), full in failed.items()
+        for (step, error), full in disk_full_by_failure.items()
         if (report.attempt, step, error) not in summary.save_failed
     ]
 
@@ -408,6 +422,7 @@ def _progress(
 
 def _resumed_late(report: JobReport, done: int) -> bool:
     """Whether a plain loop has loaded its checkpoint after some steps, and has completed the next step since."""
+    # A resumed step without a tier, such as memory or disk, means that the script has done the loading itself.
     return bool(report.resumed_step) and not report.resumed_tier and done > (report.resumed_step or 0)
 
 
@@ -423,14 +438,19 @@ def _started(
     and stop its training, so steps are to be expected, and a report of where it has resumed.
     """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
-    resumed = next((report for report in reports if report.resumed_step is not None), None)
+    resume_report = next((report for report in reports if report.resumed_step is not None), None)
     stepping = all(RowFlag.STEPPING in row.flags for row in ranks)
-    if resumed is not None and resumed.resumed_step and all(report.doing is Doing.FINISHED for report in reports):
+    if (
+        resume_report is not None
+        and resume_report.resumed_step
+        and all(report.doing is Doing.FINISHED for report in reports)
+    ):
         stepping = True  # it has resumed a training that was already over, so no step will come
 
+    # The start without steps has been journaled already.
     if not stepping and summary.alive == assignment.attempt:
         return None
-    if stepping and resumed is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
+    if stepping and resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
         return None  # heartbeats were read after rank events; the resume step arrives with the next report
 
     if not stepping:
@@ -453,11 +473,11 @@ def _started(
         first_step_s=first_step_s,
         attempt=assignment.attempt,
         # The step after the resumed one. Without a resume it is 1, or 0 for "alive, but without steps".
-        first_step=(resumed.resumed_step or 0) + 1 if resumed else int(stepping),
-        resumed_step=resumed.resumed_step if resumed else None,
-        resumed_from=resumed.resumed_from if resumed else None,
-        resumed_tier=resumed.resumed_tier if resumed else "",
-        skipped=resumed.skipped if resumed else [],
+        first_step=(resume_report.resumed_step or 0) + 1 if resume_report else int(stepping),
+        resumed_step=resume_report.resumed_step if resume_report else None,
+        resumed_from=resume_report.resumed_from if resume_report else None,
+        resumed_tier=resume_report.resumed_tier if resume_report else "",
+        skipped=resume_report.skipped if resume_report else [],
         verified=all(checks) if checks else None,
         agreed=sorted({part for report in reports for part in report.resume_agreed}),
     )
@@ -476,8 +496,8 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
             restores.append(report.restore_s)
 
     first_step_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
-    known = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
-    return max(restores) if known else None, first_step_s
+    has_all_restores = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
+    return max(restores) if has_all_restores else None, first_step_s
 
 
 def _age(node_entry: NodeEntry, report: JobReport) -> float | None:

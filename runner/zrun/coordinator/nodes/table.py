@@ -44,15 +44,20 @@ class NodeEntry:
 
     node: str
     boot: str
+
+    # Contact with the agent.
     heard: float
     """When the latest report arrived, on the silence clock."""
     came: float
     """The same moment on the machine clock."""
     connected: bool = True
     silent: bool = False
+    """Whether the node has been declared silent. Its next report resets this."""
     closed: float | None = None
-    """When its connection ended, silence clock; None while connected."""
+    """When its connection ended, on the silence clock; None while it is connected."""
     closed_because: str = ""
+
+    # The health of the node and its agent.
     unfit: str = ""
     """The node's health problem, independent of any job."""
     off_since: float = math.inf
@@ -63,6 +68,8 @@ class NodeEntry:
     """When it was last absent, on the silence clock. Its ranks may have done anything until then."""
     died: float | None = None
     """When this incarnation was found to be dead, on the silence clock."""
+
+    # The reports.
     serial: int = 0
     """Serial of the latest report; 0 if there is none."""
     _report: NodeReport | None = None
@@ -87,7 +94,7 @@ class NodeEntry:
         return cache.report or self._report
 
     def take(self, report: NodeReport | None) -> None:
-        """Replace the report, or invalidate it with None."""
+        """Replace the report, or invalidate it with None. The old report's jobs that had rows are kept for `last`."""
         if self.report is not None:
             for job, job_report in self.report.jobs.items():
                 if job_report.rows:
@@ -129,7 +136,7 @@ class NodeEntry:
         self._last.pop(job, None)
 
     def block(self, job: str, attempt: int) -> bytes:
-        """Packed rows of this attempt; empty if it reports another one."""
+        """Return this attempt's packed rows, from the beat if it has any. Empty if the node reports another attempt."""
         job_report = self._report.jobs.get(job) if self._report is not None else None
         if job_report is None or job_report.attempt != attempt:
             return b""
@@ -221,6 +228,7 @@ class NodeTable:
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
         """Like `take`, for a report in which only the heartbeat part changed."""
         node_entry = self.nodes.get(node)
+        # A beat needs a full report to update, so the node's serial must not be 0. It must also be newer.
         if node_entry is None or not 0 < node_entry.serial < serial:
             return None
         node_entry.take_beat(serial, beat)
