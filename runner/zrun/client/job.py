@@ -142,7 +142,7 @@ class Job:
         # Either zrun commits a checkpoint, or the script writes one in its own format.
         for status in self._poll(timeout, "saved"):
             if saved_steps := [
-                save["step"] for save in _added(before, status, "checkpoints") if save["tier"] != "memory"
+                save["step"] for save in _new_saves(before, status, "checkpoints") if save["tier"] != "memory"
             ]:
                 return int(max(saved_steps))
             script_save = status.raw.get("script_checkpoint")
@@ -152,7 +152,7 @@ class Job:
                 and script_save["step"] >= before.step
             ):
                 return int(script_save["step"])
-            if failures := _added(before, status, "save_failures"):
+            if failures := _new_saves(before, status, "save_failures"):
                 raise CheckpointError(f"the save of step {failures[-1]['step']} failed: {failures[-1]['error']}")
             if status.finished or status.attempt > before.attempt or _is_queued(status):
                 break
@@ -212,7 +212,7 @@ def _is_queued(status: Status) -> bool:
     return "slurm_job" in status.raw and not status.raw["condition"]
 
 
-def _added(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
+def _new_saves(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
     """Return the new saves under `key`, except those of earlier steps that were still being written."""
     old = before.raw.get(key, [])
     return [save for save in after.raw.get(key, []) if save not in old and (save["step"] or 0) >= before.step - 1]

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 
 from zrun.client.address import parse_address
 
-_URL_SIGNS: Final = "%/?:@!$&'()*+,;="
+_UNESCAPED_IN_URL: Final = "%/?:@!$&'()*+,;="
 
 
 class TransportError(Exception):
@@ -61,7 +61,7 @@ class _PlainHttp:
     def request(self, method: str, target: str, headers: Mapping[str, str], body: str | None) -> Response:
         connection = self._take_connection()
         try:
-            connection.request(method, quote(self._url.path + target, safe=_URL_SIGNS), body, dict(headers))
+            connection.request(method, quote(self._url.path + target, safe=_UNESCAPED_IN_URL), body, dict(headers))
             answer = connection.getresponse()
             text = answer.read().decode(errors="replace")
         except BaseException as error:

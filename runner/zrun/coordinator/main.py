@@ -239,7 +239,7 @@ class Coordinator:
         self.store = store
         self.log = log
         self.code = 0
-        self._draining: asyncio.Task[None] | None = None
+        self._shutdown_task: asyncio.Task[None] | None = None
         self.home = config.home
 
         self.journal = Journal(store or SqliteStore(RunFolder(self.home).journal, exclusive=bool(config.embedded)))
@@ -409,7 +409,7 @@ class Coordinator:
             self.log.info("SIGTERM ignored", why="waiting for the job to stop first")
             return
         if number == signal.SIGTERM and running_jobs(self.cluster):
-            self._draining = self._draining or asyncio.create_task(self._stop_after_saves(server))
+            self._shutdown_task = self._shutdown_task or asyncio.create_task(self._stop_after_saves(server))
             return
         self.log.info("shutting down; jobs keep running", why=number.name)
         self._stop(server, STOPPED_BY_SIGNAL)

@@ -68,7 +68,7 @@ class SlurmFollower:
     """Whether the next viewer continues a run that has had attempts, or that another viewer has shown."""
     _shown_code: int | None = None
     """The exit code of the verdict that the last viewer has printed."""
-    _first_node_due: float = 0.0
+    _next_node_check_at: float = 0.0
 
     def follow(self) -> int:
         """Return the run's exit code once its Slurm job will not continue it."""
@@ -104,9 +104,9 @@ class SlurmFollower:
 
     def _check_first_node(self, standing: Standing) -> None:
         """From time to time, check whether Slurm has lost the node of the batch script, and requeue the job if so."""
-        if time.monotonic() < self._first_node_due:
+        if time.monotonic() < self._next_node_check_at:
             return
-        self._first_node_due = time.monotonic() + batch_host.POLL_S
+        self._next_node_check_at = time.monotonic() + batch_host.POLL_S
 
         allocation = runs.read_slurm_job(self.folder)
         # If the job is on another cluster, its id would mean an unrelated job on this one.

@@ -12,7 +12,7 @@ from zrun.decisions.views.decoding import last_attempt
 from zrun.decisions.views.schema import JobStatus, ResumePointStatus
 
 _FIRST_STEPS: Final = 3
-_GROWTH: Final = 10
+_REREAD_GROWTH_FACTOR: Final = 10
 """A resume may have to read data again to reach its position, which takes `reread_s`.
 
 The line is repeated whenever that time has grown by this factor.
@@ -33,7 +33,7 @@ class ResumeNotice:
     """
 
     def __init__(self) -> None:
-        self._shown: tuple[object, ...] | None = None
+        self._shown_kind: tuple[object, ...] | None = None
         self._latest_kind: tuple[object, ...] | None = None
         self._latest_kind_since = 0.0
         self._shown_reread_s = 0
@@ -51,11 +51,11 @@ class ResumeNotice:
             self._latest_kind_since = now
         is_settling = _may_improve_soon(point) and now - self._latest_kind_since < _SETTLE_S
         reread_s = point.get("reread_s", 0)
-        if (kind == self._shown and reread_s <= _GROWTH * self._shown_reread_s) or is_settling:
+        if (kind == self._shown_kind and reread_s <= _REREAD_GROWTH_FACTOR * self._shown_reread_s) or is_settling:
             return None
 
         self._shown_reread_s = reread_s
-        self._shown = kind
+        self._shown_kind = kind
         return "; ".join([describe_resume_point(point, "a fault now would make the job"), *describe_losses(point)])
 
 

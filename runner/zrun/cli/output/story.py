@@ -18,7 +18,7 @@ _INTERNAL: Final = frozenset(
     | {"budgets-refilled", "patience-over", "checkpoints-pruned", "store-moved", "submitted-again"}
 )
 """Decisions that are bookkeeping, or that the job's next state repeats. Unknown decisions are shown."""
-_BOOKKEEPING: Final = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})
+_HIDDEN_KEYS: Final = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})
 _EMPTY: Final[tuple[Any, ...]] = (None, "", [], {}, False)
 _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "Submitted": lambda _: "submitted",
@@ -55,14 +55,14 @@ class Story:
             if name in _WORDING:
                 return _WORDING[name](record)
             if name in {"state", "incident-opened", "incident-closed"}:
-                return self._tell_course(name, record)
+                return self._tell_incident_or_state(name, record)
         except (KeyError, TypeError):
             pass  # a record of another version is shown as it is
         if "event" in record or name in _INTERNAL:
             return ""
         return f"{name.replace('-', ' ')}  {format_fields(record)}".rstrip()
 
-    def _tell_course(self, name: str, record: _Record) -> str:
+    def _tell_incident_or_state(self, name: str, record: _Record) -> str:
         """Return the line for a new incident or state. A state's line omits the cause that the incident's has given."""
         if name == "incident-opened":
             self._cause = record["headline"]
@@ -88,7 +88,7 @@ def record_name(record: _Record) -> str:
 
 def format_fields(record: _Record) -> str:
     """`node=a attempt=1`. A suspicion lists its reasons under `because`, which is otherwise an event number."""
-    fields = {key: value for key, value in record.items() if key not in _BOOKKEEPING and value not in _EMPTY}
+    fields = {key: value for key, value in record.items() if key not in _HIDDEN_KEYS and value not in _EMPTY}
     if record.get("because") and not isinstance(record["because"], int):
         fields["because"] = record["because"]
     return " ".join(f"{key}={truncate(str(value), 200)}" for key, value in fields.items())

@@ -45,7 +45,7 @@ CELLS: Final = (
 _AT_WORK: Final = range(1, 5)
 """The cells whose label says that a rank is doing something."""
 _OUTDATED_S: Final = 2.0
-_MANY: Final = 2000
+_MAX_RANK_SYMBOLS: Final = 2000
 """Above this many ranks, each symbol stands for a node and shows its worst rank."""
 _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yellow", "cyan": "bold cyan"}
 
@@ -160,7 +160,7 @@ def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
     if now["rows"]:
         return [*lines, _table(now["rows"])]
 
-    shown = _by_node(cells, now["ranks"]["seats"]) if len(cells) > _MANY else cells
+    shown = _by_node(cells, now["ranks"]["seats"]) if len(cells) > _MAX_RANK_SYMBOLS else cells
     unhealthy_ranks = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
     if unhealthy_ranks:
         lines.append(Text(console.one_line(f"unhealthy: {unhealthy_ranks}", width), style="bold red"))

@@ -100,7 +100,7 @@ class JobRecord:
         self.events_since_save = 0
         """Events since the last saved state."""
 
-        self._submitted = spec_from_dict(submitted.spec)
+        self._submitted_spec = spec_from_dict(submitted.spec)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
         """What looks like a credential in the job's current and earlier commands.
 
@@ -112,7 +112,7 @@ class JobRecord:
         self.offers: dict[str, Devices] = {}
         """The nodes that the scheduler has allocated to the job, each with the job's GPUs there."""
 
-        self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted))
+        self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted_spec))
         self.series = Series(self.folder, file_writer)
         self.decided = entry.n
         """The number of the newest event that the job's machine has handled."""
@@ -141,13 +141,13 @@ class JobRecord:
 
     def saved_state(self) -> SavedState:
         """Return a saved state equivalent to replaying the job's events."""
-        submitted = Submitted(self.id, spec_to_dict(self._submitted), str(self.folder.root))
+        submitted = Submitted(self.id, spec_to_dict(self._submitted_spec), str(self.folder.root))
         return SavedState(self.opened, submitted, self.machine.job, self.journaled, self.views.walls, self.clock_from)
 
     @property
     def spec(self) -> JobSpec:
         """The current spec, which a resume may have changed."""
-        return self.machine.job.spec or self._submitted
+        return self.machine.job.spec or self._submitted_spec
 
     @property
     def command(self) -> str:

@@ -149,12 +149,12 @@ class RunFiles:
 
     def _write_incident(self, incident: Incident) -> None:
         directory = self.folder.incident(incident.number)
-        self._put(directory / "incident.json", self._incident_view(incident.number))
+        self._enqueue_redacted(directory / "incident.json", self._incident_view(incident.number))
         for name, text in evidence_texts(incident, self.roll_calls.get(incident.number, "")).items():
             if text:
-                self._put(directory / f"{name.replace('_', '-')}.txt", text)
+                self._enqueue_redacted(directory / f"{name.replace('_', '-')}.txt", text)
 
-    def _put(self, path: Path, value: Any) -> None:
+    def _enqueue_redacted(self, path: Path, value: Any) -> None:
         self._enqueue(path, self._redactor.value(value))
 
     def _enqueue(self, path: Path, value: Any) -> None:

@@ -65,7 +65,7 @@ class JobViews:
         """The fields of a finished job's verdict.json that the journal cannot supply after a restart."""
         self._measured: dict[str, Any] | None = None
         """What the ranks have measured in their first steps, with the number of that attempt."""
-        self._submitted = submitted
+        self._submitted_unix = submitted
         self._table = table
         self._clock = clock
         self._watch = watch
@@ -95,7 +95,7 @@ class JobViews:
             now,
             self._nodes(now),
             limits=self._limits(),
-            submitted_unix=self._submitted,
+            submitted_unix=self._submitted_unix,
             past=self._past,
             standstill=self.standstill.latest,
             saves=self.series.saves.seconds,
@@ -110,7 +110,7 @@ class JobViews:
     def summary(self) -> JobSummary:
         """Return the job's row in the job list. The list is read often, so no rank rows are unpacked."""
         # The summary is built without node reports. Their step and total are filled in below.
-        view = job_summary(self._job, {}, submitted_unix=self._submitted)
+        view = job_summary(self._job, {}, submitted_unix=self._submitted_unix)
         assigned = self._job.current.nodes if self._job.current is not None else ()
         node_entries = [self._table.nodes[name] for name in assigned if name in self._table.nodes]
         paces = [node_entry.pace_of(self._job.job, self._job.attempt) for node_entry in node_entries]
@@ -129,14 +129,14 @@ class JobViews:
     def history(self) -> JobHistory:
         from zrun.decisions.views.dashboard import history_view  # with NumPy, which only the dashboard needs
 
-        return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted))
+        return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted_unix))
 
     def verdict(self) -> JobVerdict:
         nodes = self._nodes(self._clock.now()) if self._job.over else {}
         view = verdict_view(
             self._job,
             nodes,
-            submitted_unix=self._submitted,
+            submitted_unix=self._submitted_unix,
             past=self._past,
             standstill=self.standstill.latest,
             saves=self.series.saves.seconds,
@@ -153,14 +153,14 @@ class JobViews:
 
     def _with_restored(self, view: _Verdict) -> _Verdict:
         """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
-        view["measured"] = self._first_steps()
+        view["measured"] = self._first_step_measurements()
         view["loss"] = self.series.loss
         if self._restored and self._job.over and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._restored})
         return view
 
     def incident(self, number: int) -> IncidentDetail:
-        view = incident_view(self._job, number, submitted_unix=self._submitted)
+        view = incident_view(self._job, number, submitted_unix=self._submitted_unix)
         view["at"] = self.walls.get(self._job.incidents[number - 1].opened_at, view["at"])
         return view
 
@@ -190,7 +190,7 @@ class JobViews:
         table = self._table.nodes
         return {name: self._node(table[name], now) for name in self._job.nodes if name in table}
 
-    def _first_steps(self) -> dict[str, Any] | None:
+    def _first_step_measurements(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
         current = self._job.current
         previous = self._measured

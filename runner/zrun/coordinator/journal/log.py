@@ -97,7 +97,7 @@ class Journal:
         self._committing_since: float | None = None
         self.last_n = 0
         self.last_at = 0.0
-        self._next = 1
+        self._next_n = 1
 
     @property
     def shared(self) -> bool:
@@ -149,7 +149,7 @@ class Journal:
                     self.last_at = entry.at
                     yield entry
             self.last_n = last_n
-            self._next = last_n + 1
+            self._next_n = last_n + 1
             # The newest event may be covered by a saved state, and so not be yielded. Use its time unless damaged.
             self.last_at = at if isinstance(at, float) else self.last_at
         except errors as error:
@@ -165,8 +165,8 @@ class Journal:
         Raises UnicodeEncodeError or OverflowError, without side effects, if the event cannot be encoded.
         """
         packed = _encoder.encode(event)
-        entry = Entry(self._next, job, at, current_timestamp(), event)
-        self._next += 1
+        entry = Entry(self._next_n, job, at, current_timestamp(), event)
+        self._next_n += 1
         self.last_n = entry.n
         self.last_at = at
         self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall, "event": packed})

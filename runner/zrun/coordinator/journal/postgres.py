@@ -37,11 +37,11 @@ FROZEN_S: Final = 4.0
 """A leader without a heartbeat for this long is considered frozen."""
 REPLAY_S: Final = 120.0
 """The heartbeat timeout while the leader replays the journal."""
-_SESSION: Final = {"tcp_keepalives_idle": "2", "tcp_keepalives_interval": "1", "tcp_keepalives_count": "2"}
+_SESSION_SETTINGS: Final = {"tcp_keepalives_idle": "2", "tcp_keepalives_interval": "1", "tcp_keepalives_count": "2"}
 """With these settings, the server notices within 4 s that a leader's machine is gone."""
-_TRANSACTION: Final = {"lock_timeout": "5s", "idle_in_transaction_session_timeout": f"{FROZEN_S:.0f}s"}
+_TRANSACTION_SETTINGS: Final = {"lock_timeout": "5s", "idle_in_transaction_session_timeout": f"{FROZEN_S:.0f}s"}
 """With these settings, a coordinator that freezes in a transaction loses its row locks."""
-_CLIENT: Final = {
+_CLIENT_DEFAULTS: Final = {
     "connect_timeout": 3,
     "keepalives_idle": 2,
     "keepalives_interval": 1,
@@ -61,7 +61,7 @@ _PUBLISH: Final = sa.text(
 )
 _TYPES: Final = {"number": "BIGINT", "bytes": "BYTEA"}
 _ROWS_AT_ONCE: Final = 1000
-_NAME: Final = (sa.literal(LOCK, sa.Integer), sa.func.hashtext(sa.func.current_schema()))
+_LOCK_KEYS: Final = (sa.literal(LOCK, sa.Integer), sa.func.hashtext(sa.func.current_schema()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class PostgresStore(Store):
     """The store of one candidate for leadership. It is usable once `try_to_lead()` has returned True.
 
     `_own` is the row that it publishes as the leader. `_seen` is the row that it has last read as a follower, and
-    `_since` is when that row changed. A failed write drops the connection, and the next one connects again.
+    `_seen_since` is when that row changed. A failed write drops the connection, and the next one connects again.
     """
 
     shared = True
@@ -105,7 +105,7 @@ class PostgresStore(Store):
 
     def __init__(self, url: str) -> None:
         self._url = _parsed(url)
-        defaults = {name: value for name, value in _CLIENT.items() if name not in self._url.query}
+        defaults = {name: value for name, value in _CLIENT_DEFAULTS.items() if name not in self._url.query}
         self._engine = sa.create_engine(
             self._url,
             poolclass=sa.NullPool,
@@ -116,9 +116,9 @@ class PostgresStore(Store):
 
         self._connection: sa.Connection | None = None
         self._own = Leader(secrets.token_hex(8))
-        self._serving = ("", "")
+        self._address_and_proof = ("", "")
         self._seen = Leader()
-        self._since = 0.0
+        self._seen_since = 0.0
 
     def try_to_lead(self) -> bool:
         """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format."""
@@ -156,7 +156,7 @@ class PostgresStore(Store):
 
     def serving(self, address: str, proof: str) -> None:
         """Set the address and token proof to publish with the next heartbeat."""
-        self._serving = (address, proof)
+        self._address_and_proof = (address, proof)
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[_TextConnection]:
@@ -180,7 +180,7 @@ class PostgresStore(Store):
                 # Behind a pooler, no released lock shows that we have gone. Clear the row instead, so that the follower
                 # need not wait for the heartbeat timeout.
                 if not self._own.pid:
-                    _configure(connection, _TRANSACTION, local=True)
+                    _configure(connection, _TRANSACTION_SETTINGS, local=True)
                     if _lock_row(connection).who == self._own.who:
                         _publish(connection, Leader())
                     connection.commit()
@@ -191,12 +191,12 @@ class PostgresStore(Store):
         """Begin a transaction on a new connection. Return it with its backend's pid, or with 0 behind a pooler."""
         connection = self._engine.connect()
         cleanup.callback(_disconnect, connection)
-        _configure(connection, _TRANSACTION, local=True)
+        _configure(connection, _TRANSACTION_SETTINGS, local=True)
         pid, search_path = connection.execute(sa.text("SELECT pg_backend_pid(), current_setting('search_path')")).one()
 
         driver: Any = connection.connection.driver_connection
         if pid == driver.info.backend_pid:  # a pooler announces a made-up pid
-            _configure(connection, _SESSION, local=False)
+            _configure(connection, _SESSION_SETTINGS, local=False)
             return connection, pid
 
         requested_path = re.search(r"search_path=(\S+)", driver.info.options)
@@ -212,10 +212,10 @@ class PostgresStore(Store):
         """A transaction that commits, with a heartbeat, only if this is the leader. Raises LeadLostError."""
         connection = self._leading()
         try:
-            _configure(connection, _TRANSACTION, local=True)
+            _configure(connection, _TRANSACTION_SETTINGS, local=True)
             self._require_lead(_lock_row(connection))
             yield _TextConnection(connection)
-            address, proof = self._serving
+            address, proof = self._address_and_proof
             own = replace(self._own, beat=self._own.beat + 1, address=address, proof=proof)
             _publish(connection, own)
             connection.commit()
@@ -254,14 +254,14 @@ class PostgresStore(Store):
         now = time.monotonic()
         if leader != self._seen:
             self._seen = leader
-            self._since = now
-        return now - self._since > (FROZEN_S if leader.address else REPLAY_S)
+            self._seen_since = now
+        return now - self._seen_since > (FROZEN_S if leader.address else REPLAY_S)
 
 
 def _try_lock(connection: sa.Connection, pid: int) -> bool:
     """Take the advisory lock for the session or, behind a pooler, only for this transaction."""
     lock = sa.func.pg_try_advisory_lock if pid else sa.func.pg_try_advisory_xact_lock
-    return bool(connection.execute(sa.select(lock(*_NAME))).scalar())
+    return bool(connection.execute(sa.select(lock(*_LOCK_KEYS))).scalar())
 
 
 def _configure(connection: sa.Connection, settings: dict[str, str], *, local: bool) -> None:

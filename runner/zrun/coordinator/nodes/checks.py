@@ -142,15 +142,15 @@ class NodeChecks:
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._started = cluster.clock.now()
-        self._of_jobs: Mapping[tuple[str, int], NodeCheck] = {}
+        self._job_checks: Mapping[tuple[str, int], NodeCheck] = {}
         """The running checks by job and incident number. The check before a start has the number 0."""
-        self._of_spares: dict[str, _SpareCheck] = {}
+        self._spare_checks: dict[str, _SpareCheck] = {}
         self.requested: set[NodeCheck] = set()
         """Checks that API requests are waiting for."""
 
     def take(self, node: str, reply: Examined) -> None:
-        of_spares = (periodic.check for periodic in self._of_spares.values() if periodic.check is not None)
-        for check in (*self._of_jobs.values(), *of_spares, *self.requested):
+        of_spares = (periodic.check for periodic in self._spare_checks.values() if periodic.check is not None)
+        for check in (*self._job_checks.values(), *of_spares, *self.requested):
             check.take(node, reply)
 
     def poll_jobs(self) -> list[tuple[str, NodesChecked]]:
@@ -163,21 +163,21 @@ class NodeChecks:
                 continue
 
             number = incident.number if incident is not None else 0
-            if (check := self._of_jobs.get((job.id, number)) or self._start(job)) is None:
+            if (check := self._job_checks.get((job.id, number)) or self._start(job)) is None:
                 continue
             if (verdict := check.poll()) is None:
                 running[job.id, number] = check
             else:
                 events.append((job.id, _as_event(number, verdict)))
-        self._of_jobs = running
+        self._job_checks = running
         return events
 
     def poll_spares(self) -> list[tuple[str, SparesFailed]]:
         """Check each job's spares when due, and return the events of the checks that found a fault."""
         now = self._cluster.clock.now()
         events = []
-        self._of_spares = {name: self._of_spares.get(name) or _SpareCheck() for name in self._cluster.live}
-        for name, periodic in self._of_spares.items():
+        self._spare_checks = {name: self._spare_checks.get(name) or _SpareCheck() for name in self._cluster.live}
+        for name, periodic in self._spare_checks.items():
             job = self._cluster.live[name]
             spares = spares_to_check(job.state)
             if not spares or periodic.attempt != job.state.attempt:

@@ -252,7 +252,9 @@ def derive_events(
                 events += _progress(job, summary, report, done=done, table=table, assignment=assignment, now=now)
 
     if report.failures and summary.failures.get((node_entry.node, report.attempt)) != report.failures:
-        events.append(RankEnded(node_entry.node, report.attempt, report.failures, _age(node_entry, report)))
+        events.append(
+            RankEnded(node_entry.node, report.attempt, report.failures, _first_failure_age(node_entry, report))
+        )
     # A failure in the current attempt leads to a roll call, until one has explained it.
     if report.failures and report.attempt == assignment.attempt != summary.rolled:
         events += call_roll(job, table, assignment.attempt, assignment.nodes, report)
@@ -500,7 +502,7 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
     return max(restores) if has_all_restores else None, first_step_s
 
 
-def _age(node_entry: NodeEntry, report: JobReport) -> float | None:
+def _first_failure_age(node_entry: NodeEntry, report: JobReport) -> float | None:
     """Return the age of the first failure on the node's own clock. A timestamp of 0 means unknown."""
     times = [at for failure in report.failures if isinstance(at := failure.get("at"), int | float) and at > 0]
     return max(0.0, node_entry.report.at - min(times)) if times and node_entry.report else None
