@@ -99,7 +99,7 @@ def format_verdict(
         *_format_places(status, fatal, run_dir, is_deleted),
         *_format_next(status, command),
     ]
-    return [*cause[: max(1, LONGEST - len(rest))], *rest]  # the cause is longest, so it gives way
+    return [*cause[: max(1, LONGEST - len(rest))], *rest]  # only the cause, the longest section, is cut to fit
 
 
 def format_ending(
@@ -129,6 +129,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
         first = faults[0]  # the later faults may only be consequences of this one
         place = f"attempt {first['attempt']}" + (f", {first['where']}" if first["where"] else "")
         lines.append(_row("first", f"{place}: {_describe(first)}"))
+    # Clearing `cause` keeps the incidents' numbers out of the attempts' rows.
     without_incidents: list[AttemptStatus] = [{**attempt, "cause": None} for attempt in status["attempts"]]
     lines += _rows("attempts", format_attempts(without_incidents, 3))
 
@@ -147,7 +148,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
 
 
 def _signature(fault: IncidentSummary) -> tuple[object, ...]:
-    """What tells two faults apart for a reader, which excludes their numbers."""
+    """Return a key that is equal for faults that look the same to a reader. Numbers in the message are ignored."""
     if fault["paths"]:  # the symptom varies
         return tuple(sorted({path["where"] or "" for path in fault["paths"]}))
     message = fault["message"] if fault["exception"] else _describe(fault)
@@ -161,6 +162,7 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
     """
     attempts = [attempt for attempt in status["attempts"] if attempt["attempt"] >= fault["attempt"]]
     for before, attempt in pairwise(attempts):
+        # The fault ended the job here, and the user resumed it.
         if before["outcome"] == "fault" and attempt["began_because"] == REQUESTED:
             return False
         if (attempt["completed_step"] or 0) > (attempts[0]["completed_step"] or 0):
@@ -179,9 +181,9 @@ def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
 def _format_warnings(status: JobVerdict) -> list[str]:
     """Format what may have affected the job's result, whether or not it succeeded."""
     lines = []
-    if twice := status["appended_twice"]:
-        folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in twice])
-        names = f"{', '.join(os.path.relpath(path, folder) for path in twice)} (in {folder})"
+    if appended_files := status["appended_twice"]:
+        folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in appended_files])
+        names = f"{', '.join(os.path.relpath(path, folder) for path in appended_files)} (in {folder})"
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
 
     if replaced := samples_among(status["quarantined"]):
@@ -207,9 +209,9 @@ def _format_warnings(status: JobVerdict) -> list[str]:
 
 def _format_risks(status: JobVerdict) -> list[str]:
     """Name what has gone wrong already, and count what may only affect a resume."""
-    wrong = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
+    training_faults = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
-    lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_MAX_TRAINING_FAULTS]]
+    lines = [_row("training", f"may be wrong: {risk['what']}") for risk in training_faults[:_MAX_TRAINING_FAULTS]]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(_row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]
@@ -238,7 +240,8 @@ def _format_findings(status: JobVerdict) -> list[str]:
     """Repeat the latest findings. Those that still held at the end take precedence."""
     findings = sorted(status["findings"], key=lambda finding: finding["current"])
     fatal = _find_fatal_incident(status)
-    if fatal is not None and (growth := fatal["growth"]):  # the title has replaced the forecast
+    # The title names the growth as the cause, so the finding that forecast it is left out.
+    if fatal is not None and (growth := fatal["growth"]):
         findings = [finding for finding in findings if finding["code"] != f"{growth['resource']}-grows"]
     return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_MAX_FINDINGS:]]
 
@@ -264,7 +267,10 @@ def _format_places(
 
 
 def _needs_resume_row(state: str, point: ResumePointStatus) -> bool:
-    """The reason for a stop or a preemption already says what a resume would do with a save."""
+    """Return whether to warn that a resume would start over, or after a failure, that it would lack some state.
+
+    A stopped or preempted job that has a save needs no row, because its reason already says what a resume would do.
+    """
     starts_over = point["source"] == ResumeKind.START
     if state == JobState.FAILED:
         return starts_over or bool(point["missing"])
@@ -344,6 +350,7 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
 
     description = _describe(incident)
     frames = incident["frames"][-_MAX_FRAMES:]
+    # `where` is the line in the user's code, and `inside` what that line has called. Each is shown only once.
     where = incident["where"]
     inside = incident["inside"] if incident["inside"] and incident["inside"] not in description else None
     lines = []
@@ -357,6 +364,7 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
         step_rows[0] += f", in attempt {origin['attempt']}; the message above is from attempt {incident['attempt']}"
     lines += step_rows
 
+    # An incident from release 0.4.0 or earlier has no description, and gives its reasons only in `because`.
     reasons = incident["details"] if incident["description"] else incident["because"]
     return [*lines, *_rows("stack", frames), *_rows("why", reasons[:_MAX_REASONS]), *_format_aftermath(incident)]
 
@@ -415,6 +423,7 @@ def headline(incident: IncidentSummary) -> str:
     where = f" on node {incident['node']}" if incident["node"] else ""
     if len(incident["nodes"]) > 1:
         where = f" on nodes {format_list(incident['nodes'], 4)}"
+    # This gives "node a" instead of "node on node a".
     if fault == "node" and where and not who:
         where = f" {incident['node']}"
     if incident["suspicion"]:
