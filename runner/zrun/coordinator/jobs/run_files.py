@@ -77,8 +77,8 @@ class RunFiles:
         """The number of the first event that may have outdated verdict.json, or None if no write is due."""
         self._versions: Counter[Path] = Counter()
         """How often each file has been queued, which tells whether a failed write was its newest."""
-        self._failed_writes: dict[Path, Any] = {}
-        """The contents that could not be written, by file. The writer thread adds them."""
+        self._failed_writes: dict[Path, tuple[int, Any]] = {}
+        """The version and the contents that could not be written, by file. The writer thread adds them."""
         self.roll_calls: dict[int, str] = {}
         """Incident number -> the state of every rank when the incident was opened."""
 
@@ -125,8 +125,10 @@ class RunFiles:
     def retry_failed_writes(self) -> None:
         """Retry the writes that failed, for example on a full disk."""
         # Entries are popped one by one, because the writer thread may add more in the meantime.
-        for path, value in [self._failed_writes.popitem() for _ in range(len(self._failed_writes))]:
-            self._enqueue(path, value)
+        failures = [self._failed_writes.popitem() for _ in range(len(self._failed_writes))]
+        for path, (version, value) in failures:
+            if self._versions[path] == version:  # otherwise newer contents have been queued since
+                self._enqueue(path, value)
 
     def restore(self, spec: JobSpec, incidents: Iterable[Incident]) -> None:
         """Write again what can be derived from the job's state, after the run directory was deleted."""
@@ -164,7 +166,7 @@ class RunFiles:
 
         def lost() -> None:
             if self._versions[path] == version:  # otherwise a newer version is queued
-                self._failed_writes[path] = value
+                self._failed_writes[path] = (version, value)
 
         self._file_writer.put(self.folder.root, path, value, lost)
 
