@@ -201,6 +201,41 @@ def test_a_finished_command_runs_all_its_launches_again(project):
         project.end(0)
 
 
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("by_id", [False, True])
+def test_the_surplus_jobs_of_a_chain_train_nothing(project, by_id, is_edited):
+    def submit(resume):
+        project.begin(resume=resume)
+        outcome = project.train(0, variables={"WORK": tempfile.mkdtemp(dir=project.temporary)})
+        project.end(0)
+        return outcome
+
+    first = submit("")
+    if is_edited:
+        (project.workdir / "train.py").write_text("edited")
+    for _ in range(2):
+        assert submit(first.job if by_id else "").how == "passed"
+        assert f"{first.job} has SUCCEEDED" in project.messages[0]
+        assert ("train.py was edited" in project.messages[1]) == is_edited
+
+
+def test_resume_repeats_a_stage_that_is_older_than_the_stage_before_it(project):
+    project.begin(resume="")
+    project.train(0, ["--lr", 1])
+    evaluation = project.train(1, ["--evaluate"])
+    project.end(0)
+    os.utime(project.runs / evaluation.job / "verdict.json", (0, 0))
+
+    project.begin(resume="")
+    assert project.train(2, ["--lr", 2]).how == "new"
+    project.end(105)
+
+    project.begin(resume="")
+    assert project.train(2, ["--lr", 2]).how == "passed"
+    assert project.train(1, ["--evaluate"]).how == "new"
+    assert "an earlier launch has run again" in "".join(project.messages)
+
+
 def test_a_launcher_as_the_command_may_get_another_port_and_id(project):
     project.begin(["torchrun", "--rdzv-id", "123", "train.py"])
     first = project.train(0, state="PREEMPTED")

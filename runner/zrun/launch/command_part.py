@@ -236,6 +236,11 @@ class CommandPart(RunObserver):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
+        if self._is_surplus(last):
+            self._say(f"zrun: {run.job} has SUCCEEDED; there is nothing to resume (leave out --resume to start over)")
+            if edited := run.edited:
+                self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
+
         last.note_pass()
         self._note_passed(last)
         if lost:
@@ -253,21 +258,35 @@ class CommandPart(RunObserver):
         options = self._context.options
         if "step" in options:  # the command may have succeeded since
             return True
-        return "fresh" not in options and last.is_of_unfinished_command(resume_asked="resume" in options)
+        return "fresh" not in options and ("resume" in options or last.is_of_interrupted_command())
+
+    def _is_surplus(self, last: EarlierLaunch) -> bool:
+        """Whether `--resume` is given to a command that has succeeded, as in the last jobs of a chain.
+
+        Neither an edit nor another temporary folder is then a reason to train over the finished results.
+        """
+        options = self._context.options
+        return "resume" in options and "step" not in options and last.is_of_succeeded_command()
 
     def _find_obstacle(self, run: PastRun, last: EarlierLaunch) -> str:
         """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
         changed = self._command.compare(record) if record else None
-        if record is None or changed is None or changed.has_moved:
+        is_surplus = self._is_surplus(last)
+        if record is None or changed is None or (changed.has_moved and not is_surplus):
             return "it now names another place"
         if record.has_twin:
             return "its command made this very launch several times"
-        if self._command_folder.notes("trained"):
+        if self._command_folder.notes("trained") or (is_surplus and self._follows_newer_results(last)):
             return "an earlier launch has run again"
-        if edited := run.edited:
+        if not is_surplus and (edited := run.edited):
             return f"{edited[0]} was edited"
         return last.obstacle()
+
+    def _follows_newer_results(self, last: EarlierLaunch) -> bool:
+        """Whether an earlier launch of this command has saved since, as just before a preemption."""
+        folders = (RunFolder(Path(record).parent) for record in self._command_folder.notes("records"))
+        return any(last.has_ended_before(folder) and finished_launches.saved_files(folder) for folder in folders)
 
     def _find_reset(self, lost: list[str]) -> str:
         """Name a result file that this command has overwritten, as a reason to run the launch again.

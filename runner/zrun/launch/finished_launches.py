@@ -46,14 +46,23 @@ class EarlierLaunch:
     def state(self) -> str:
         return read_state(self.folder)
 
-    def is_of_unfinished_command(self, *, resume_asked: bool) -> bool:
-        """Whether the command that last reached this launch is to be continued.
+    def is_of_interrupted_command(self) -> bool:
+        """Whether the command that last reached this launch is to be continued without `--resume`.
 
         As with runs, a command continues by itself only after a preemption or an interruption.
         """
         status = launch_record.read_status(self.path)
         # A command that was interrupted has left no exit status.
-        return status in (None, Exit.PREEMPTED) or (resume_asked and status != Exit.DONE)
+        return status in (None, Exit.PREEMPTED)
+
+    def is_of_succeeded_command(self) -> bool:
+        return launch_record.read_status(self.path) == Exit.DONE
+
+    def has_ended_before(self, other: RunFolder) -> bool:
+        """Whether the other run was last launched after this one's end."""
+        with suppress(OSError):
+            return self.folder.verdict.stat().st_mtime < other.spec_json.stat().st_mtime
+        return False
 
     def is_below(self, caller: Identity) -> bool:
         """Whether the command `caller` has made this launch. In format 1, the file's name has proved that already."""
