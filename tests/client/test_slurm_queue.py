@@ -49,7 +49,9 @@ def shown_state():
         ("PREEMPTED", "CONFIGURING", 1, "PENDING"),
         ("PREEMPTED", "TIMEOUT", 0, "PREEMPTED"),
         ("PREEMPTED", None, 0, "UNKNOWN"),
-        ("RUNNING", "SUSPENDED", 0, "UNKNOWN"),
+        ("RUNNING", "SUSPENDED", 0, "SUSPENDED"),
+        ("RUNNING", "STOPPED", 0, "SUSPENDED"),
+        ("RUNNING", "RUNNING", 0, "UNKNOWN"),
         ("RUNNING", "PENDING", 1, "PENDING"),
         ("RUNNING", "NODE_FAIL", 0, "INTERRUPTED"),
         ("RUNNING", None, 0, "UNKNOWN"),
@@ -64,7 +66,35 @@ def test_a_run_is_live_while_its_slurm_job_may_continue_it(run, fake_slurm, run_
     fake_slurm.jobs["7"] |= {"JobState": slurm_state, "Restarts": restarts}
     fake_slurm.answers = slurm_state is not None
     assert shown_state() == expected
-    assert Job.find().status().live == (expected in {"PENDING", "UNKNOWN"})
+    assert Job.find().status().live == (expected in {"PENDING", "UNKNOWN", "SUSPENDED"})
+
+
+@pytest.mark.parametrize(
+    ("slurm_state", "expected"),
+    [("SUSPENDED", "if it lost its memory"), ("RUNNING", "if it lost its memory"), ("PENDING", "next allocation")],
+)
+def test_only_a_waiting_job_is_told_of_its_next_allocation(run, fake_slurm, capsys, slurm_state, expected):
+    begin(run, "RUNNING")
+    run.verdict.write_text(json.dumps({"state": "RUNNING", "resume_point": {"source": "zrun", "step": 5}}))
+    fake_slurm.jobs["7"]["JobState"] = slurm_state
+    assert main(["status"]) == 0
+    assert expected in capsys.readouterr().out
+
+
+def test_a_viewer_names_a_suspension_as_the_cause_of_silence(run, fake_slurm, capsys):
+    begin(run, "RUNNING")
+    fake_slurm.jobs["7"]["JobState"] = "SUSPENDED"
+    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=False, outside_allocation=True)
+    assert viewer._poll_status(0.0) is None
+    assert "Slurm job 7: SUSPENDED" in capsys.readouterr().err
+
+
+def test_a_signal_that_follows_a_stop_is_not_announced_as_a_preemption(run, capsys):
+    begin(run, "STOPPING")
+    slurm_queue.prevent_requeue(run)
+    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=True)
+    viewer._request(("preempt", {}), "SIGTERM: {}")
+    assert "SIGTERM: stopping" in capsys.readouterr().err
 
 
 def test_a_hardware_fault_is_no_end_while_the_job_may_be_requeued(run, fake_slurm):

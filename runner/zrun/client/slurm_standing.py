@@ -80,6 +80,11 @@ class Standing:
         return self.phase is not Phase.RELEASED
 
     @property
+    def is_suspended(self) -> bool:
+        """Whether Slurm has paused the run's processes. Its state STOPPED follows `scancel --signal=STOP`."""
+        return self.phase is Phase.ACTIVE and self.slurm_state in {"SUSPENDED", "STOPPED"}
+
+    @property
     def is_reserved(self) -> bool:
         """Whether no other launch may take the run. A user's batch script may submit its successor before it ends."""
         if self.phase in {Phase.ACTIVE, Phase.ENDING}:
@@ -168,7 +173,11 @@ class Standing:
         """Return the fields that override the last known status. A `condition` is displayed in place of the state."""
         is_silent = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}
         parts = [self.describe()]
-        if is_silent:
+        condition = "UNKNOWN" if is_silent or self.phase is Phase.UNKNOWN else None
+        if self.is_suspended:
+            condition = JobState.SUSPENDED
+            parts.append("the run continues from where it is when Slurm resumes it")
+        elif is_silent:
             parts.append("no coordinator can be reached from here")
         elif self.phase in {Phase.STARTING, Phase.ACTIVE}:
             parts.append("the run is starting")
@@ -181,7 +190,7 @@ class Standing:
 
         return {
             "state": JobState.PENDING,
-            "condition": "UNKNOWN" if is_silent or self.phase is Phase.UNKNOWN else None,
+            "condition": condition,
             "reason": "; ".join(parts),
             "live": True,
             "nodes": [],

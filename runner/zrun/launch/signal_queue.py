@@ -5,7 +5,13 @@ import select
 import signal
 from collections.abc import Iterable
 from types import FrameType, TracebackType
-from typing import Any, Self
+from typing import Any, Final, Self
+
+from zrun.core.errors import Exit
+from zrun.launch.supervisor import slurm_job
+
+_LAST_CODES: Final = (Exit.PREEMPTED, Exit.STOPPED, Exit.TIMED_OUT)
+"""After these, a process only cleans up. After a failure, it may start another run, which must notice SIGTERM."""
 
 
 class SignalQueue:
@@ -32,6 +38,15 @@ class SignalQueue:
             signal.signal(number, handler)
         os.close(self._woken)
         os.close(self._wake)
+
+    def protect_exit_code(self, code: int | None) -> None:
+        """In a task of srun that is about to exit with `code`, ignore SIGTERM from the end of the block on.
+
+        With --kill-on-bad-exit, the first task's exit sends SIGTERM to the others. If one of them dies of it, srun
+        exits with 143, and the batch script does not requeue the job.
+        """
+        if code in _LAST_CODES and slurm_job.step():
+            self._before[signal.SIGTERM] = signal.SIG_IGN
 
     def _enqueue(self, number: int, _frame: FrameType | None) -> None:
         self._pending.append(number)

@@ -17,7 +17,7 @@ export function Ranks() {
   const cells = useMemo(() => bytes(ranks.states), [ranks.states]);
   const [chosen, choose] = useState(null);
   const view = chosen ?? (ranks.count > FEW ? "state" : "table");
-  if (!ranks.count) return html`<section class="card ranks"><h2>Ranks</h2><p class="dim">${over.value ? "The job has ended; the attempts below show how each rank exited." : now.value.state === "UNKNOWN" ? "Not known." : "No rank has started yet."}</p></section>`;
+  if (!ranks.count) return html`<section class="card ranks"><h2>Ranks</h2><p class="dim">${over.value ? "The job has ended; the attempts below show how each rank exited." : ["UNKNOWN", "SUSPENDED"].includes(now.value.state) ? "Not known." : "No rank has started yet."}</p></section>`;
   const views = [["state", "State"], ["wait", "Waiting"], ["table", "Table"]];
   return html`<section class="card ranks"><header><h2>Ranks</h2><${Legend} cells=${cells} />
       <div class="choice" role="group" aria-label="Show ranks as">${views.map(([name, title]) => html`

@@ -29,7 +29,7 @@ from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import describe_lost_work, format_ending, own_status, risk_lines
-from zrun.client import slurm_record
+from zrun.client import slurm_queue, slurm_record
 from zrun.client.disk_use import is_deleted, without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, running_launch
@@ -181,7 +181,10 @@ class Viewer:
                     self._announce()
                 if self.detach and self._may_detach():
                     return self._detach()
-                return self._follow(signals)
+                code = self._follow(signals)
+                if self.owner:
+                    signals.protect_exit_code(code)
+                return code
             finally:
                 self._display.progress.clear()
 
@@ -356,6 +359,9 @@ class Viewer:
 
         if not is_repeated and (self.target.folder is None or not running_launch(self.target.folder)):
             grace_s = self._grace_s(action)
+            # `zrun stop` also ends the command above this launch, whose SIGTERM is then no preemption.
+            if self.target.folder is not None and slurm_record.is_stop_requested(self.target.folder):
+                request = ("stop", request[1])
             plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
             self._print_message(message.format(plan))
 
@@ -401,14 +407,23 @@ class Viewer:
             self._print_message("the coordinator is back")
         return status
 
+    def _describe_outage(self) -> str:
+        message = "the coordinator does not answer; waiting for it"
+        if not self.outside_allocation:
+            return message
+
+        standing = slurm_queue.look_up(self.target.folder)
+        if standing is not None and standing.is_suspended:
+            return f"{standing.describe()}; waiting for Slurm to resume it"
+        return f"{message}, or for Slurm to requeue the job"
+
     def _handle_outage(self, now: float) -> dict[str, Any] | None:
         """Report that the coordinator does not answer, and return the verdict if the job has finished meanwhile."""
         if (written := self._final_verdict()) is not None:
             return written
         if self._unreachable_since is None:
             self._unreachable_since = now
-            or_slurm = ", or for Slurm to requeue the job" if self.outside_allocation else ""
-            self._print_message(f"the coordinator does not answer; waiting for it{or_slurm}")
+            self._print_message(self._describe_outage())
         if cause := self.target.crash_loop():
             self._display.notice(cause)
 

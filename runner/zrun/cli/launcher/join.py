@@ -186,8 +186,10 @@ def _serve(
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
-    # `code` is None if the agent has left without learning how the job ended.
-    node_code = Exit.PREEMPTED if code is None and signal.SIGTERM in received else code
+        # `code` is None if the agent has left without learning how the job ended.
+        node_code = Exit.PREEMPTED if code is None and signal.SIGTERM in received else code
+        signals.protect_exit_code(node_code)
+
     if node_code is not None:
         state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
         _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(node_code)}")

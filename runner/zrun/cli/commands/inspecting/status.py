@@ -149,9 +149,9 @@ def _resume_point(view: StatusView) -> list[str]:
     subject = "a fault now would make the job"
     if view["state"] in FINAL or view["condition"] == INTERRUPTED:
         subject = "the job would"
-    elif "slurm_job" in view:  # Slurm holds the run, and no coordinator answers for it
+    elif "slurm_job" in view and not view["condition"]:  # with a condition, its processes may be alive
         subject = "in its next allocation, the job would"
-    elif not view["live"]:  # verdict.json knows nothing of snapshots
+    elif "slurm_job" in view or not view["live"]:  # verdict.json knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
     texts = [describe_resume_point(point, subject), *describe_losses(point)]
     return [console.one_line(text, 2 * _LONGEST) for text in texts]

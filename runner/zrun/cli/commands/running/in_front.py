@@ -91,6 +91,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             words = reveal_words(spec.run, env.snapshot())
             child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
+            signals.protect_exit_code(folder.ended())
 
         # A launch or a signal has ended the command early.
         if (end_code := folder.ended()) is not None:
