@@ -60,6 +60,7 @@ def _watchdog_paused(heartbeat: HeartbeatWriter) -> Iterator[Callable[[], None]]
 
     def pause() -> None:
         nonlocal previous
+        # Phase.OWN is a phase with a custom name. The watchdog knows the debugger's by that name.
         if heartbeat.phase != (Phase.OWN, DEBUGGER_PHASE):
             previous = heartbeat.phase
             heartbeat.enter_phase(Phase.OWN, DEBUGGER_PHASE)
@@ -90,6 +91,7 @@ class TerminalStream(io.TextIOBase):
         self._channel = channel
         self._before_read = before_read
         self._log = sys.stderr
+        """The rank's real stderr, from before the redirection."""
 
     def write(self, text: str, /) -> int:
         self._channel.send(text=text)
@@ -105,10 +107,11 @@ class TerminalStream(io.TextIOBase):
             self._channel.send(request="")
 
     def _wait_for_reply(self, request: str) -> str:
-        attached_at = time.monotonic()
-        while time.monotonic() - attached_at < UNATTENDED_S:
+        """Return the line that the user has typed. If no terminal is heard from, return "", on which pdb quits."""
+        last_message_at = time.monotonic()
+        while time.monotonic() - last_message_at < UNATTENDED_S:
             for message in self._channel.receive():
-                attached_at = time.monotonic()
+                last_message_at = time.monotonic()
                 if message.get("reply") == request:
                     return str(message["line"])
             time.sleep(_POLL_S)

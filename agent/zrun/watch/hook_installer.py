@@ -34,16 +34,17 @@ _RESTORED: Final = {
 }
 """The modules whose state zrun restores, each with its library in SUPPORTED."""
 _DUMP_FILE_RENAMED_IN: Final = (2, 8)
+"""The torch release that renamed the environment variable for the flight recorder's dump file."""
 _installed: list[patches.Patches] = []
 
 
 def install(rank: RankContext) -> None:
     """Call once in a monitored rank, before the script is loaded."""
     _configure(rank)
-    check = Guard("checking the libraries' versions", rank.warn)
-    when_imported("torch", check.wrap(lambda torch: adapt_to_torch(getattr(torch, "__version__", ""))))
+    guard = Guard("checking the libraries' versions", rank.warn)
+    when_imported("torch", guard.wrap(lambda torch: adapt_to_torch(getattr(torch, "__version__", ""))))
     for name, library in _RESTORED.items():
-        _when_loaded(name, check.wrap(partial(warn_if_untested, rank, library)))
+        _when_loaded(name, guard.wrap(partial(warn_if_untested, rank, library)))
     _install_on_import(rank, FEATURES.values())
     if not patches.is_on("steps") and rank.rank == 0:
         rank.warn(_NO_STEPS)
@@ -53,7 +54,8 @@ def install(rank: RankContext) -> None:
 def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
     """Install the named features in a process that the script has started.
 
-    A forked one has its rank's hooks. It loses those that are replaced, and those of frameworks, which need a rank.
+    A forked process has inherited its rank's hooks. The named features are removed and installed anew, and the hooks
+    of frameworks are only removed, because they need a rank.
     """
     for inherited in _installed[::-1]:
         if inherited.feature.name in names or inherited.feature.library not in ("python", "torch"):
@@ -64,6 +66,7 @@ def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
 
 
 def _configure(rank: RankContext) -> None:
+    # A job that is only observed gets no feature that would change its behavior.
     intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
     patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
     when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
@@ -85,24 +88,25 @@ def _when_loaded(name: str, call: Callable[[ModuleType], object]) -> None:
 
 
 def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleType) -> None:
-    if (acquired := install_feature(rank, feature, module)) is not None:
-        _installed.append(acquired)
+    if (feature_patches := install_feature(rank, feature, module)) is not None:
+        _installed.append(feature_patches)
 
 
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
     """Install all of a feature, or else nothing of it. A forked child is not monitored, and gets nothing."""
-    acquired = None
+    feature_patches = None
 
     def failed(error: Exception) -> None:
-        if acquired is not None:
-            acquired.remove()
+        if feature_patches is not None:
+            feature_patches.remove()
         patches.switch_off(feature.name, f"of an error ({summarize(error)})")
 
     with Guard.calling(failed):
-        if feature.installer and not rank.child and (acquired := patches.acquire(feature.name, module)):
+        # `acquire` returns None for a feature that is off. An installer is "module:function", relative to zrun.
+        if feature.installer and not rank.child and (feature_patches := patches.acquire(feature.name, module)):
             path, _, function = feature.installer.partition(":")
-            getattr(importlib.import_module(f"zrun.{path}"), function)(acquired, rank)
-            return acquired
+            getattr(importlib.import_module(f"zrun.{path}"), function)(feature_patches, rank)
+            return feature_patches
     return None
 
 

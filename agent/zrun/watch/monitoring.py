@@ -31,11 +31,11 @@ def start(rank: RankContext) -> None:
     if rank.heartbeat is None or rank.script_caller is None:
         return
 
-    term = SigtermHandler(rank, Termination(rank))
-    term.arm()
-    watcher = Watcher(rank, term, rank.script_caller, stacks)
+    sigterm_handler = SigtermHandler(rank, Termination(rank))
+    sigterm_handler.arm()
+    watcher = Watcher(rank, sigterm_handler, rank.script_caller, stacks)
     watcher.start()
-    atexit.register(term.ignore)
+    atexit.register(sigterm_handler.ignore)
     atexit.register(watcher.stop)
 
     if folder is not None:
@@ -43,7 +43,9 @@ def start(rank: RankContext) -> None:
     script_kinds_of(rank).watch()
     if stacks is not None:
         stacks.arm()
+        # This tells the agent that it may now ask for stack dumps.
         rank.raise_flag(Flag.DUMP_READY)
+    # These callbacks run just before the script starts.
     script_hooks_of(rank).starting.append(lambda _: _await_torch(rank))
 
 
@@ -73,7 +75,8 @@ def start_in_worker(rank: RankContext, folder: Path) -> Callable[[], None]:
 
 def _await_torch(rank: RankContext) -> None:
     """Arrange for torch to be instrumented when the script imports it, or now if it is already loaded."""
-    rank.raise_flag(Flag.RECORDER)  # without torch, no collective can be missed
+    # The flag tells the agent that every collective is recorded. That holds for as long as torch is not imported.
+    rank.raise_flag(Flag.RECORDER)
     when_imported("torch", partial(_torch_imported, rank))
 
 

@@ -44,8 +44,8 @@ class Observers:
         if not self.training.in_training_thread():
             return
 
-        before = rank.phase()
-        if before == (phase, name):
+        previous_phase = rank.phase()
+        if previous_phase == (phase, name):
             rank.progressed()
         else:
             rank.enter_phase(phase, name)
@@ -53,10 +53,11 @@ class Observers:
         _result, error = yield
         try:
             if error is not None:
+                # Note on the exception in which phase it was raised, before that phase is left.
                 report.record_origin(rank, error)
         finally:
-            if before != (phase, name) and not rank.over:
-                rank.enter_phase(*before)
+            if previous_phase != (phase, name) and not rank.over:
+                rank.enter_phase(*previous_phase)
 
     def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
         """Report calls of the target as a phase."""

@@ -2,6 +2,13 @@
 
 It uses SamplerState, as Session does. A resume returns the samplers to the start of the epoch, lets them draw its order
 again, and then gives them the values that they had at the save. Their generators are EpochReader's job.
+
+A sampler's state has only the attributes that differ from a *baseline*. Say that its list was A when it was created,
+B at the start of the epoch, and C at the save:
+
+    class           baseline    a resume finds    "start" holds    "now" holds
+    EpochOrder      A           A                 B                C
+    RewoundOrder    B           C                 B                C
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,6 +28,7 @@ class EpochOrder:
     """The samplers of some DataLoaders, for a resume that finds them as the script has created them."""
 
     _baseline = Baseline.FIRST_SEEN
+    """The values when this process first saw the sampler, even if each epoch wraps it in a new DataLoader."""
 
     def __init__(self, loaders: Sequence[Any]) -> None:
         self._loaders = [loader for loader in loaders if not isinstance(loader.dataset, IterableDataset)]
@@ -42,12 +50,14 @@ class EpochOrder:
         return self._start
 
     def _layout(self) -> list[int | None]:
+        """Return the world size and the datasets' lengths. A saved state applies only if these are unchanged."""
         return [current_rank().world_size, *(length_of(loader.dataset) for loader in self._loaders)]
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return None if a snapshot cannot hold the values. A resume then reports a batch that differs."""
         state = {"layout": self._layout(), "start": self._at_start(), "now": self._changes()}
         try:
+            # This only tests whether the values can be encoded.
             encode(state, "", {})
         except CheckpointError:
             return None
@@ -64,6 +74,7 @@ class RewoundOrder(EpochOrder):
     """The samplers of a captured loop. A resume finds them as they were at the save, since they are variables."""
 
     _baseline = Baseline.COPIED
+    """A copy of the values at the time of `_follow`, which is the start of the epoch."""
 
     def begin_epoch(self) -> None:
         """Do nothing, because each pass has an instance of its own, which has copied the values."""
@@ -71,7 +82,9 @@ class RewoundOrder(EpochOrder):
     def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
         super().restore(saved, moment)
         if moment == "start":
+            # The samplers are back at the start of the epoch, which must be the baseline of later saves.
             self._samplers = self._follow()
 
     def _at_start(self) -> list[dict[str, Any]]:
+        # With `undoing`, the changed attributes are returned with their values in the baseline.
         return [sampler.state_dict(undoing=True) for sampler in self._samplers]

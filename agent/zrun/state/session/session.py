@@ -143,12 +143,12 @@ class Session:
                 scaler = next((wrapper.scaler for wrapper in prepared), None)
 
         components = Components(model, optimizer, scheduler, scaler, extras=extras, mesh=mesh, feeder=feeder)
-        loop = Loop
+        loop_class = Loop
         if env.get(env.REPLAY):
             from zrun.state.session.replay import ReplayLoop  # it imports the debugger
 
-            loop = ReplayLoop
-        self._loop = loop(context, components)
+            loop_class = ReplayLoop
+        self._loop = loop_class(context, components)
         self._epoch_loop = EpochLoop(self._loop)
 
     @property
@@ -159,6 +159,8 @@ class Session:
         """
         state = self._loop.run_state
         state.accessed = True
+        # Before the block is entered, the saved values have not been read yet. Note where the script uses them so
+        # early.
         if self._loop.stage is Stage.CREATED:
             state.early_uses.add(call_site())
         return state.values
@@ -181,6 +183,7 @@ class Session:
     def batch_index(self) -> int:
         """The position of the next batch in its epoch, from 0, as in `enumerate(run.batches(), run.batch_index)`."""
         self._epoch_loop.count.index_reads.add(call_site())
+        # The position is (epoch, batch within the epoch).
         return self._loop.feeder.position[1]
 
     @property
@@ -288,20 +291,22 @@ class Session:
 
         """
         loop = self._loop
+        # The share is this rank's part of the global batch, and its parts are the micro-batches. Only a Loader has one.
         share = self._loop.share
         if share is None or len(share.parts) == 1:
+            # A Loader with `micro_batch` yields a list even for a single micro-batch, which is unwrapped here.
             yield batch[0] if share is not None and batch is share.parts else batch
             return
         if not isinstance(batch, list) or len(batch) != len(share.parts):
             raise UsageError("micro() requires the batch that steps() yielded")
-        whole = loop.weight
+        batch_weight = loop.weight
         try:
             for micro_batch, weight in zip(batch, share.part_weights, strict=True):
                 loop.weight = weight
                 yield micro_batch
                 self._context.progressed()
         finally:
-            loop.weight = whole
+            loop.weight = batch_weight
 
     def report(self, **metrics: Any) -> None:
         """Report metrics for the progress line and the dashboard.
@@ -324,8 +329,9 @@ class Session:
             name: `eval`, `save`, `setup`, `exit`, or a custom name, whose timeout is set in `watchdog.phases`.
 
         """
-        known = _PHASES.get(name, Phase.OWN)
-        return in_phase(self._context, known, name if known is Phase.OWN else "", until_training=True)
+        # Phase.OWN stands for every custom phase, so only that one needs its name passed on.
+        phase = _PHASES.get(name, Phase.OWN)
+        return in_phase(self._context, phase, name if phase is Phase.OWN else "", until_training=True)
 
     def save(self) -> None:
         """Request a checkpoint. Call it on every rank, at the same step.

@@ -103,7 +103,11 @@ class StreamPass:
         return self._next[1] is not END
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what `resume` needs. `next` is None if the script has left the loop in the middle of a step."""
+        """Return what `resume` needs.
+
+        "next" has the position and the digest of the batch that was fetched ahead. It is None if the script has left
+        the loop in the middle of a step.
+        """
         return {
             "next": self._next and [self._next[0], sampled_digest(self._next[1])],
             "streams": self._cursor.state_dict(_unread(self._delivered), self._delivered),
@@ -116,6 +120,7 @@ class StreamPass:
 
     @contextmanager
     def _reading(self, position: int) -> Iterator[None]:
+        """Let the block read the batch at `position` without drawing from the script's random generators."""
         with self._generators.use():
             if self._seeds_reads:
                 self._plan.order_seeds.derive(0, position).apply()
@@ -133,6 +138,7 @@ class StreamPass:
                 return position, END
 
             self._first_batches.add(position, batch)
+            # The plan is told of every batch that the loader yields, including those that are dropped below.
             self._plan.on_pass(position, batch)
             if position < self._plan.start:
                 self._progress.advance(position + 1)
@@ -141,6 +147,7 @@ class StreamPass:
                 return position, batch
 
     def _check_order(self) -> None:
+        """Stop dropping batches if the stream's order has changed. Its next batch then counts as the plan's start."""
         if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._fetched, self._plan.start):
             self.has_given_up = True
             self._fetched = self._plan.start

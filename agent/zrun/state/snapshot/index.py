@@ -44,7 +44,7 @@ Place = tuple[str, Sizes, Sizes]
 
 
 class StoredShard(NamedTuple):
-    """A shard's metadata and the location of its bytes."""
+    """A shard's metadata and the location of its bytes. `shape` is the whole tensor's, and `local` the shard's."""
 
     name: str
     dtype: str
@@ -52,7 +52,9 @@ class StoredShard(NamedTuple):
     offsets: list[int]
     local: list[int]
     copies: str
+    """The value of the shard's Replication, which says how it relates to the same shard on other ranks."""
     file: str = ""
+    """The slot that has the bytes, at [start, end). Empty if a mirror has left them out."""
     start: int = 0
     end: int = 0
     digest: str = ""
@@ -120,11 +122,11 @@ class SnapshotIndex:
 
     by_rank: dict[SnapshotKey, Mapping[int, RankSnapshot]] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
-    """file name in a manifest -> path"""
+    """The path of each slot, by the file name under which a manifest refers to it."""
     worlds: dict[SnapshotKey, int] = field(default_factory=dict)
     """How many ranks the attempt had."""
     sparse: set[tuple[SnapshotKey, int]] = field(default_factory=set)
-    """The slots that are mirrors with absent shards."""
+    """The (snapshot, rank) of each slot that is a mirror with absent shards."""
 
     def newest_keys(self) -> list[SnapshotKey]:
         """Return the snapshot keys, newest first."""
@@ -143,14 +145,14 @@ class SnapshotIndex:
         if rank not in slots:
             raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
 
-        own = slots[rank]
-        shards = [self._present(key, rank, shard) for shard in own.shards]
-        for holder, (name, _, _, offsets, local, _) in own.header.get("shared", ()):
+        rank_slot = slots[rank]
+        shards = [self._present(key, rank, shard) for shard in rank_slot.shards]
+        for holder, (name, _, _, offsets, local, _) in rank_slot.header.get("shared", ()):
             shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local))) if holder in slots else None
             if shard is None:
                 raise CheckpointError(f"rank {rank} shares its snapshot with rank {holder}, which has not sealed it")
             shards.append(self._present(key, holder, shard))
-        return RankSnapshot(own.header, shards)
+        return RankSnapshot(rank_slot.header, shards)
 
     def _present(self, key: SnapshotKey, rank: int, shard: StoredShard) -> StoredShard:
         """The shard, or if its mirror omits it, the same bytes in a replica's slot. Nearby ranks are tried first."""
@@ -159,6 +161,7 @@ class SnapshotIndex:
 
         slots = self.by_rank[key]
         ranks = slots[rank].replicas.get(shard.place, [])
+        # Begin after `rank`, and wrap around: rank 2 of [0, 2, 4, 6] tries 4, 6 and then 0.
         start = bisect(ranks, rank)
         for other in (ranks[(start + step) % len(ranks)] for step in range(len(ranks))):
             if other in slots and (key, other) not in self.sparse:
@@ -169,7 +172,7 @@ class SnapshotIndex:
 
 
 def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
-    """Index the snapshots of `job` on this node."""
+    """Index the snapshots of `job` on this node. `places` has the paths of each rank's slots."""
     by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = {}
     memory = SnapshotIndex()
     for rank, paths in places.items():
@@ -211,13 +214,14 @@ def _manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_size:
             has_other_form = (entry.dtype, entry.shape) != (shard.dtype, shard.shape)
             has_other_content = digests.get(place, shard.digest) != shard.digest
             if has_other_form or has_other_content:
-                own = TensorEntry(shard.dtype, shard.shape, [])
-                tensors.setdefault(per_rank_name(shard.name, rank), own).chunks.append(shard.chunk)
+                per_rank_entry = TensorEntry(shard.dtype, shard.shape, [])
+                tensors.setdefault(per_rank_name(shard.name, rank), per_rank_entry).chunks.append(shard.chunk)
             elif place not in digests:
                 digests[place] = shard.digest
                 entry.chunks.append(shard.chunk)
 
     bare = bare_manifest(key, by_rank[min(by_rank)].header, world_size)
+    # The values are the parts of the state that are not tensors.
     values = merge([(by_rank[rank].header["values"], [rank]) for rank in sorted(by_rank)], bare.strategy)
     return replace(bare, tensors=tensors, values=values)
 

@@ -38,9 +38,9 @@ Copies = dict[int, tuple[str, str]]
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
-    """List this node's files of a snapshot as JSON."""
+    """List this node's files of a snapshot as JSON. Each of the "slots" is [rank, file, checksum, is sparse]."""
     slots = [
-        [rank, own.file, own.seal, (key, rank) in memory.sparse] for rank, own in memory.by_rank.get(key, {}).items()
+        [rank, slot.file, slot.seal, (key, rank) in memory.sparse] for rank, slot in memory.by_rank.get(key, {}).items()
     ]
     return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots}
 
@@ -48,7 +48,11 @@ def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[st
 def merge_nodes(
     key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], here: int, memory: SnapshotIndex
 ) -> SnapshotIndex:
-    """An index of all nodes' files, ignoring None. Whole copies are preferred, and then those on node `here`."""
+    """Return an index of all nodes' slots. `nodes` has the results of `describe_node`, in which None is ignored.
+
+    Of several slots for one rank, a complete one is preferred to a sparse one, and then one on this node, `here`.
+    `memory` is this node's own index.
+    """
     slots: Copies = {}
     merged = SnapshotIndex(files=memory.files)
     for node in sorted(filter(None, nodes), key=lambda listing: listing["node"] != here):
@@ -116,15 +120,16 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     if key not in index.worlds:
         return "no node holds it"
 
+    # The old ranks are divided among the present ones. `parts.own` has the old ranks that this rank answers for.
     parts = Parts(consensus, index.worlds[key])
     problem = None
-    own: dict[int, RankSnapshot] = {}
+    own_parts: dict[int, RankSnapshot] = {}
     try:
-        own = {rank: index.part(key, rank) for rank in parts.own}
-        described = [[shard.metadata for shard in part.shards] for part in own.values()]
-        digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own.values()]
-        values = [part.header["values"] for part in own.values()]
-        first = bare_manifest(key, own[0].header, parts.count) if 0 in own else None
+        own_parts = {rank: index.part(key, rank) for rank in parts.own}
+        described = [[shard.metadata for shard in part.shards] for part in own_parts.values()]
+        digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own_parts.values()]
+        values = [part.header["values"] for part in own_parts.values()]
+        base_manifest = bare_manifest(key, own_parts[0].header, parts.count) if 0 in own_parts else None
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
         problem = describe_error(error)
     if failed := consensus.problems(problem):
@@ -141,14 +146,17 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
             ]
             for shards, plan in zip(described, plans, strict=True)
         ]
-        catalog = collect_catalog(parts, stored)
-        merged = collect_values(parts, values, first.strategy if first else "")
-        text = parts.announce(
-            lambda: first and replace(first, values=merged(), catalog=catalog(), format=FORMAT).to_json()
+        get_catalog = collect_catalog(parts, stored)
+        get_values = collect_values(parts, values, base_manifest.strategy if base_manifest else "")
+        manifest_json = parts.announce(
+            lambda: (
+                base_manifest
+                and replace(base_manifest, values=get_values(), catalog=get_catalog(), format=FORMAT).to_json()
+            )
         )
     except CheckpointError as error:
         return str(error)
-    return GatheredSnapshot(key, Manifest.from_json(text, rank=consensus.rank), index, own)
+    return GatheredSnapshot(key, Manifest.from_json(manifest_json, rank=consensus.rank), index, own_parts)
 
 
 class SnapshotReader(CheckpointReader):
@@ -161,9 +169,10 @@ class SnapshotReader(CheckpointReader):
 
     @cached_property
     def model_files(self) -> ModelFiles:
-        old = self._rank % self.manifest.world_size
+        """The base model's files, in which to look for the frozen tensors that the snapshot omits."""
+        old_rank = self._rank % self.manifest.world_size
         snapshot = self._snapshot
-        part = snapshot.part(old) if isinstance(snapshot, GatheredSnapshot) else snapshot.by_rank[old]
+        part = snapshot.part(old_rank) if isinstance(snapshot, GatheredSnapshot) else snapshot.by_rank[old_rank]
         note = part.header.get("frozen")
         return ModelFiles(note["files"] if note else ())
 
@@ -176,15 +185,16 @@ class SnapshotReader(CheckpointReader):
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Prefer this rank's old part to a replica's. It is usually local, and no node has to serve all ranks."""
         catalog = self.manifest.catalog
-        old = self._rank % self.manifest.world_size
+        old_rank = self._rank % self.manifest.world_size
         if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
-            stored = self._snapshot.part(old).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
-            if stored is not None and (self.same_world or not catalog.own(shard.name, old)):
+            stored = self._snapshot.part(old_rank).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
+            # A shard that differed between the old ranks is restored per rank only if the world size is unchanged.
+            if stored is not None and (self.same_world or not catalog.own(shard.name, old_rank)):
                 return [stored.chunk]
         return super()._chunks(name, shard)
 
     def _locate(self, name: str, piece: Piece) -> Chunk:
         assert isinstance(self._snapshot, GatheredSnapshot)
         catalog = self.manifest.catalog
-        plain = name if catalog is not None and name in catalog.shared else without_rank(name)
-        return self._snapshot.part(piece.rank).by_place[plain, piece.offsets, piece.shape].chunk
+        tensor_name = name if catalog is not None and name in catalog.shared else without_rank(name)
+        return self._snapshot.part(piece.rank).by_place[tensor_name, piece.offsets, piece.shape].chunk

@@ -74,6 +74,7 @@ class NodeWriter:
         self._tokens: set[str] = set()
         """The random parts of this writer's file names, which keep two writers of one rank's file apart."""
         self._begun: list[tuple[Draft, drafts.Layout]] = []
+        """Every draft that this writer has worked on, for the clean-up at the end of `run`."""
 
     def run(self) -> None:
         """Return once the disk is as new as the newest complete snapshot. Raises CheckpointError or OSError."""
@@ -100,18 +101,20 @@ class NodeWriter:
 
     def _write_newest(self, timeout_s: float) -> None:
         _check_fence(self._directory, self._job)
+        # Earlier writers may have finished a draft, and died before they could commit it.
         drafts.commit_finished(self._directory, self._job)
         survey = SnapshotSurvey(self._job, self._node_rank, timeout_s)
 
         problems: list[str] = []
         for key in filter(self._is_needed, survey.keys()):
             with collector_paused():  # there are several objects for each shard of each rank
-                snapshot = gather_snapshot(Consensus(0, 1), key, survey.index(key))
-            if isinstance(snapshot, str):
-                problems.append(f"step {key.step}: {snapshot}")
+                # As rank 0 of a world of 1, this process reads the headers of all ranks by itself.
+                snapshot_or_reason = gather_snapshot(Consensus(0, 1), key, survey.index(key))
+            if isinstance(snapshot_or_reason, str):
+                problems.append(f"step {key.step}: {snapshot_or_reason}")
                 continue
             try:
-                self._write(key, RankFiles(snapshot, self._directory, self._name), survey)
+                self._write(key, RankFiles(snapshot_or_reason, self._directory, self._name), survey)
             except DamagedError as error:
                 problems.append(f"step {key.step}: {error}")
             else:
@@ -127,9 +130,11 @@ class NodeWriter:
         newest = _find_newest(self._directory, self._job)
         if newest is not None and newest.step >= key.step:
             return False
+        # A snapshot is overtaken if a later attempt has resumed from an earlier step.
         return key.step > 0 and overtaken_by(key.attempt, key.step, claims(self._directory)) is None
 
     def _write(self, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
+        """Write missing files until the draft is committed, by this writer or by another one."""
         layout = files.layout
         if self._status is not None:
             with suppress(OSError):  # the others then take this writer for one that is still starting
@@ -173,6 +178,7 @@ class NodeWriter:
                 get_storage(path).remove(path)
             raise
         draft.add(receipt)
+        # The newline is part of the text, so that the lines of several threads do not mix.
         print(f"wrote {path.name}\n", end="", flush=True)
         return rank
 
@@ -189,9 +195,10 @@ class NodeWriter:
 
 def _check_fence(directory: StoragePath, job: str) -> None:
     """Raise CheckpointError if the directory has passed to another run, or to an attempt without this node."""
+    # By attempt: the job that has claimed the directory.
     owners = fencing.read_owners(directory)
-    if others := set(owners.values()) - {job, None}:
-        raise CheckpointError(f"another run, {others.pop()}, has claimed {directory}")
+    if other_jobs := set(owners.values()) - {job, None}:
+        raise CheckpointError(f"another run, {other_jobs.pop()}, has claimed {directory}")
 
     attempt = env.get(env.ATTEMPT)
     if attempt and int(attempt) < max(owners, default=0):
@@ -226,15 +233,15 @@ def persist_newest(
         OSError: If the checkpoint cannot be written.
 
     """
-    unshared = env.get(env.UNSHARED_RUN_DIR)
-    if unshared and str(directory).startswith(unshared):
+    unshared_run_dir = env.get(env.UNSHARED_RUN_DIR)
+    if unshared_run_dir and str(directory).startswith(unshared_run_dir):
         raise CheckpointError("only the first node has the checkpoint directory")
 
     find_newest = partial(_find_newest, directory, job)
-    before = reads.retry(find_newest)
+    previous = reads.retry(find_newest)
     NodeWriter(directory, job, name, node_rank, status).run()
     newest = reads.retry(find_newest)
-    if newest is None or newest.manifest is None or (before is not None and newest.step <= before.step):
+    if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
         return {}
 
     with suppress(OSError, CheckpointError):
@@ -251,7 +258,7 @@ def persist_newest(
 
 
 def main() -> None:
-    began = time.monotonic()
+    started_at = time.monotonic()
     directory = parse_location(env.get(env.CHECKPOINT_DIR))
     status = Path(sys.argv[2]) if sys.argv[2:] else None
     try:
@@ -260,7 +267,7 @@ def main() -> None:
         result = {"error": str(explain_error(error, directory))}
     except CheckpointError as error:
         result = {"error": str(error)}
-    print(json.dumps(result | {"seconds": time.monotonic() - began}))
+    print(json.dumps(result | {"seconds": time.monotonic() - started_at}))
 
 
 if __name__ == "__main__":

@@ -68,6 +68,7 @@ class RankFiles:
         layout_id = _identify(snapshot.key, self._by_rank)
         self.layout = Layout(layout_id, _manifest(snapshot, headers, name), sorted(self._by_rank))
 
+        # A header's "frozen" note says where the rank's frozen tensors can be found, such as in the base model's files.
         notes = [note for header in headers if (note := header.get("frozen"))]
         self._omission = Omission(notes, frozen_store.store_in(directory))
         self._omission_lock = threading.Lock()
@@ -79,6 +80,7 @@ class RankFiles:
 
         needed = sum(shard.end - shard.start for _, shard in stored if not _is_omitted(shard))
         free = get_storage(path).free_bytes(self._directory)
+        # A negative value means that the free space is unknown.
         if 0 <= free < needed:
             raise make_disk_full_error(self._directory, needed, free)
 
@@ -88,6 +90,7 @@ class RankFiles:
 
 
 def _identify(key: SnapshotKey, by_rank: dict[int, _Stored]) -> str:
+    """Return the layout's id, which is equal on nodes that would put the same shards into the same files."""
     digest = hashlib.sha256(repr(tuple(key)).encode())
     for rank in sorted(by_rank):
         shards = sorted((name, shard.offsets, shard.local, shard.digest) for name, shard in by_rank[rank])
@@ -99,15 +102,16 @@ def _stored_shards(snapshot: GatheredSnapshot) -> dict[int, _Stored]:
     """Look up what the catalog expects in each rank's file."""
     assert snapshot.manifest.catalog is not None
     by_rank: dict[int, _Stored] = {}
-    for name, layout, is_own in _listings(snapshot.manifest.catalog):
-        for piece in snapshot.manifest.catalog.pieces(layout):
+    for name, pieces_number, is_per_rank in _listings(snapshot.manifest.catalog):
+        for piece in snapshot.manifest.catalog.pieces(pieces_number):
             shard = snapshot.part(piece.rank).by_place[name, piece.offsets, piece.shape]
-            stored_name = per_rank_name(name, piece.rank) if is_own else name
+            stored_name = per_rank_name(name, piece.rank) if is_per_rank else name
             by_rank.setdefault(piece.rank, []).append((stored_name, shard))
     return by_rank
 
 
 def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omission) -> _Stored:
+    """Return `stored`, with the content id in place of the digest for each shard that the file will omit."""
     marked: _Stored = []
     with SnapshotFiles(snapshot.files) as sources:
         files = {shard.file for _, shard in stored if omission.applies_to(shard)}
@@ -128,7 +132,7 @@ def _whole_bytes(shard: StoredShard) -> int:
 
 
 def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
-    """Yield each tensor's name and layout, and whether the layout is that of the ranks' own copies."""
+    """Yield each tensor's name, the catalog's number for its list of pieces, and whether it is stored per rank."""
     for name, listing in catalog.shared.items():
         yield name, listing.layout, False
     for name, listings in catalog.per_rank.items():
@@ -173,6 +177,7 @@ def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored
 
 
 def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
+    """Encode the index of a file whose data begins at byte `start`. Omitted shards get an empty byte range."""
     listed = [(name, (0, 0, shard.offsets, shard.local, shard.digest)) for name, shard in omitted]
     for name, shard in ordered:
         end = start + shard.end - shard.start
@@ -182,7 +187,7 @@ def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
 
 
 def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) -> None:
-    """Raises DamagedError if a shard does not match its digest."""
+    """Append the shards' bytes to `target`. Raises DamagedError if a shard does not match its digest."""
     opened = {name: sources.open(name) for name in {shard.file for shard in shards}}
     for shard in shards:
         check = digests.Check(shard.digest)
@@ -207,5 +212,6 @@ def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str) 
 
 
 def _is_finite(headers: list[SlotHeader]) -> bool | None:
+    """Whether the loss was finite on every rank that knows its loss. None if no rank does."""
     known = [finite for header in headers if (finite := header.get("finite_loss")) is not None]
     return all(known) if known else None

@@ -51,7 +51,9 @@ class SnapshotRestorer:
         """Whether this rank reports for its node."""
         self._gathered = gathered
         self._incomplete: list[str] = []
+        """Why snapshots were incomplete. The first reason is shown if no snapshot can be restored."""
         self._has_checkpoint = False
+        """Whether the job has a complete checkpoint on disk. It is set by `_choices`."""
         self._load_has_raised = False
         """The last load has ended with an error that proves no damage. The same on every rank."""
         self.overwritten = False
@@ -70,8 +72,10 @@ class SnapshotRestorer:
         """
         for key, is_local, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint, allowed)
+            # An error that proves no damage may be transient, so the snapshot gets a second try.
             if reason is not None and self._load_has_raised:
                 reason = self._try(snapshot, train_state, fingerprint, allowed)
+            # A failing device ends the attempt, instead of causing a fall-back to an older step.
             if reason is not None and device_error_code(reason) not in {None, ErrorCode.DEVICE_OOM}:
                 raise LoadError(f"the snapshot of step {key.step} could not be loaded: {reason}")
             if reason is None and not isinstance(snapshot, str):
@@ -95,7 +99,7 @@ class SnapshotRestorer:
         return None
 
     def _candidates(self, directory: StoragePath) -> Iterator[tuple[SnapshotKey, bool, Snapshot | str]]:
-        """Newest first: the copy, whether every rank has it on its own node, and its content or what it lacks."""
+        """Yield (key, is local, snapshot), newest first. A snapshot is local if every rank has it on its own node."""
         memory = SnapshotIndex()
         offered: dict[SnapshotKey, AssembledSnapshot] = {}
         refused: list[tuple[int, str]] = []
@@ -136,31 +140,35 @@ class SnapshotRestorer:
             except OSError as error:  # the storage may have a newer checkpoint or a superseding claim
                 disk = {"error": str(error)}
 
-        own = [offered, refused[:1], disk, self._scattered(memory)]
-        reports = [report for report, _ in self._consensus.distinct(own)]
+        own_report = [offered, refused[:1], disk, self._scattered(memory)]
+        # `distinct` exchanges the reports, and returns each different one once, with the ranks that sent it.
+        reports = [report for report, _ in self._consensus.distinct(own_report)]
         _, _, disk, _ = reports[0]  # rank 0's
         if "error" in disk:
             if any(local or remote for local, _, _, remote in reports):
                 raise UnreadableError(f"{directory} could not be read: {disk['error']}")
             return []
         self._has_checkpoint = disk["newest"] is not None
-        newest = disk["newest"] or 0
-        claimed = {int(attempt): step for attempt, step in disk["claims"]}
+        checkpoint_step = disk["newest"] or 0
+        resumed_steps = {int(attempt): step for attempt, step in disk["claims"]}
 
-        whole = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
+        local_everywhere = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
         # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
         # It wins against its own copy, because memory is faster to read.
         scattered = {SnapshotKey(*key) for *_, keys in reports for key in keys}
-        newer = {key for key in scattered if key.step > newest or list(key) == disk["written"]}
-        distributed = sorted(newer.difference(whole), key=lambda key: key.age)[:_MAX_ASSEMBLED]
+        newer = {key for key in scattered if key.step > checkpoint_step or list(key) == disk["written"]}
+        distributed = sorted(newer.difference(local_everywhere), key=lambda key: key.age)[:_MAX_ASSEMBLED]
 
         chosen = [
-            (key, key in whole)
-            for key in (*whole, *distributed)
-            if key.step >= newest and overtaken_by(key.attempt, key.step, claimed) is None
+            (key, key in local_everywhere)
+            for key in (*local_everywhere, *distributed)
+            if key.step >= checkpoint_step and overtaken_by(key.attempt, key.step, resumed_steps) is None
         ]
         self._incomplete = [
-            f"step {step}: {reason}" for _, reasons, _, _ in reports for step, reason in reasons if step > newest
+            f"step {step}: {reason}"
+            for _, reasons, _, _ in reports
+            for step, reason in reasons
+            if step > checkpoint_step
         ]
         # The newest step first. Within a step, a local snapshot comes first, and then the latest attempt's.
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
@@ -212,19 +220,20 @@ class SnapshotRestorer:
             return reason
 
         self.overwritten = True
+        # The reader adds to this list the omitted frozen tensors that it cannot find, instead of raising.
         lacking: list[str] = []
-        sources = ""
+        searched_places = ""
         try:
             with self._source(snapshot) as source:
                 source.lacking = lacking
                 train_state.load(source)
-                sources = describe_places(source.model_files.paths)
+                searched_places = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             failure = message_of(error) or type(error).__name__
             self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
 
         if (reason := self._agree(failure)) is None:
-            saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, sources)
+            saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
             check_frozen(self._consensus, allowed, self._warn, saved, lacking)
         else:
             self._load_has_raised = self._consensus.on_any_rank(self._load_has_raised)
@@ -234,6 +243,7 @@ class SnapshotRestorer:
         return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)
 
     def _agree(self, failure: str | None) -> str | None:
+        """Exchange the ranks' failures. Return them as one text on every rank, or None if no rank has failed."""
         failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
 
@@ -248,7 +258,7 @@ def _find_written_snapshot(directory: StoragePath, step: int) -> list[int] | Non
 
 
 def _defect(snapshot: Snapshot | str) -> str | None:
-    """Why the snapshot has no manifest, if so."""
+    """Build the snapshot's manifest, which is then cached. Return the reason if that is impossible, and else None."""
     if isinstance(snapshot, str):
         return snapshot
     try:

@@ -39,6 +39,7 @@ from zrun.watch.objects.shards import Shard
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
 _SEALED_IN_THREADS: Final = 256 << 20
+"""From this size, the digests of an overlapped copy are computed by several threads."""
 
 
 @dataclass(slots=True)
@@ -52,6 +53,7 @@ class Snapshot:
     indices: list[int]
     """The captured shards that this rank holds, in the slot's order."""
     omits: bool = False
+    """Whether frozen shards were left out."""
     contended_s: float = 0.0
     """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
     overlapped_s: float = 0.0
@@ -66,7 +68,10 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Overlap:
-    """`waits` says by name whether a shard stays unchanged until the next update, and so can be copied on `stream`."""
+    """How to copy shards while the next step runs.
+
+    `waits(name)` is true for a shard that stays unchanged until the next update, and so can be copied on `stream`.
+    """
 
     stream: SideStream
     waits: Callable[[str], bool]
@@ -74,7 +79,7 @@ class Overlap:
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """What this rank holds as long as the comparison `replicas` stands, which implies an unchanged layout."""
+    """The shards that this rank copies. It is reused until the ranks compare their shards anew (`replicas`)."""
 
     replicas: Comparison
     indices: list[int]
@@ -95,6 +100,7 @@ class Snapshots:
         """The ranks on this node, including this one."""
         self._threads = threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
+        """The neighbours, and the ranks of other nodes that run on the same host."""
         # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
         self._slots = [Slot(path, [sibling for own in paths.values() for sibling in own]) for path in ordered]
@@ -105,7 +111,9 @@ class Snapshots:
         self._side: SideCopy | None = None
         """The copy of the newest snapshot, if it overlapped with training."""
         self._lent: Slot | None = None
+        """The slot from which a save is writing a checkpoint."""
         self._in_use: Callable[[], bool] | None = None
+        """Says whether that save is still reading the lent slot."""
 
     def held(self, state: CapturedState) -> dict[int, Shard]:
         """This rank's share, by index into the captured shards."""
@@ -121,13 +129,13 @@ class Snapshots:
         return self._share
 
     def prepare(self, state: CapturedState, omitted: Container[int]) -> Slot:
-        """Return the slot that `take` would write now, after `Slot.prepare`. Raises CheckpointError or OSError."""
+        """Map the slot that `take` would write now, and return it. Raises CheckpointError or OSError."""
         slot = self._slots[0]
         slot.prepare(self._tensors(state, omitted), keep_content=False)
         return slot
 
     def prepare_other(self, state: CapturedState, omitted: Container[int]) -> Slot:
-        """Likewise for the slot that follows, whose snapshot is still needed."""
+        """Map the other slot and return it, without destroying the snapshot that it holds."""
         slot = self._slots[1]
         if not slot.copies:  # a save may be reading them
             slot.prepare(self._tensors(state, omitted), keep_content=True)
@@ -145,7 +153,7 @@ class Snapshots:
 
         `omitted` has the content ids of the held shards that are only listed, by index into the captured ones.
 
-           with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
+            with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
             a small snapshot         it is copied and sealed before this returns
             any other                it is copied now, and sealed by a thread
         """
@@ -154,10 +162,10 @@ class Snapshots:
         self.pending = None
 
         share = self._share_of(state)
-        own = [state.shards[index] for index in share.indices]
+        held_shards = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.described})
         content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
-        copied = {position: shard for position, shard in enumerate(own) if position not in content_ids}
+        copied = {position: shard for position, shard in enumerate(held_shards) if position not in content_ids}
         tensors = self._tensors(state, omitted)
 
         slot = self._slots[0]
@@ -167,24 +175,29 @@ class Snapshots:
         snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
 
         frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen}
-        later = {
+        deferrable = {
             position
             for position, shard in copied.items()
             if overlap and overlap.waits(shard.name) and overlap.stream.accepts(shard.local)
         }
-        left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
+        # `fill` skips the frozen tensors that the slot has already, and returns the deferrable ones uncopied.
+        deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
         slot.omit(content_ids)
 
         self._side = None
+        # Whether sealing in the background takes CPU time away from training.
         contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
-        if overlap and left:
+        if overlap and deferred_pairs:
 
             def finish(copy: SideCopy) -> None:
                 self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
 
             try:
-                self._side = overlap.stream.start([*left.values()], [own[position].name for position in left], finish)
+                self._side = overlap.stream.start(
+                    [*deferred_pairs.values()], [held_shards[position].name for position in deferred_pairs], finish
+                )
             except BaseException:
+                # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
                 slot.distrust()
                 raise
         elif snapshot.bytes <= _SEALED_INLINE:
@@ -214,7 +227,7 @@ class Snapshots:
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
     def lent(self) -> tuple[bool, bool]:
-        """Whether a save still reads the slot that `take` would write without a `confirm`, and with one."""
+        """Return whether a save still reads (the slot that `take` writes now, the one it writes after `confirm`)."""
         if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
         return self._lent is self._slots[0], self._lent is self._slots[1]
@@ -274,7 +287,7 @@ def _seal(
     threads: int = 1,
 ) -> None:
     """Seal the slot on the background thread, after finishing a `side` copy. The outcome goes into `snapshot`."""
-    started = time.thread_time()
+    cpu_started = time.thread_time()
     started_at = time.perf_counter()
     try:
         with ThreadPoolExecutor(threads, "zrun-digest") as pool:
@@ -291,7 +304,7 @@ def _seal(
     if side is not None:
         snapshot.overlapped_s = time.perf_counter() - started_at
     if contended:
-        snapshot.contended_s = time.thread_time() - started
+        snapshot.contended_s = time.thread_time() - cpu_started
     snapshot.finished.set()
 
 
@@ -331,8 +344,8 @@ def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list
     The other shards go, largest first, to whichever of their holders on this node has the fewest bytes so far.
     """
     shards = state.shards
-    local = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
-    writers = [local[ranks] for ranks in state.replicas.writers]
+    writers_on_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
+    writers = [writers_on_node[ranks] for ranks in state.replicas.writers]
 
     holders = [0] * len(shards)
     loads: dict[Ranks, dict[int, int]] = {}

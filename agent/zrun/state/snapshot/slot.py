@@ -45,10 +45,11 @@ class CopyOrigin:
     rank: int
     world_size: int
     fingerprint: dict[str, Any]
+
+    # A restore needs none of the following, but the copy may become a checkpoint; see persist.py.
     export: dict[str, Any] = field(default_factory=dict)
     finite_loss: Callable[[], bool | None] = lambda: None
     frozen: Callable[[], FrozenNote | None] = lambda: None
-    """A restore needs none of these three, but the copy may become a checkpoint; see persist.py."""
 
     def header(self, progress: Progress, values: dict[str, Any]) -> SlotHeader:
         """The description of a slot, without its shards."""
@@ -83,10 +84,15 @@ class Slot:
         self._group = group or [path]
         self._buffer: HostBuffer | None = None
         self._size = 0
+        """The bytes that are mapped. The JSON and the seal begin at this offset."""
         self._allocated = 0
+        """How many of the mapped bytes have their pages."""
+
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
         self._spans: list[tuple[int, int]] = []
+        """The byte range of each tensor in the file."""
         self.copies: list[torch.Tensor] = []
+        """A view of the mapped file for each tensor, into which `fill` copies."""
         self.digests: dict[int, str] = {}
         """By index into the tensors. Complete once the slot is sealed."""
         self._fingerprints: dict[int, str] = {}
@@ -104,7 +110,8 @@ class Slot:
     def prepare(self, tensors: Sequence[torch.Tensor], *, keep_content: bool) -> None:
         """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short.
 
-        A slot that must grow loses its seal. With `keep_content`, it is left to `reserve` instead, like a small one.
+        Growing a slot destroys its seal. So with `keep_content`, a sealed slot that must grow is not mapped until
+        `reserve`. Neither is a small slot.
         """
         size = _slot_size(spans_of(tensors)[1])
         if size <= _PIECE_BYTES or (self._fits(size) and self.is_allocated):
@@ -165,6 +172,7 @@ class Slot:
         left to the caller, who gets each (target, source), and must call `distrust` if its copies fail.
         """
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
+        # Cleared during the copy, so that nothing is skipped next time if the copy fails.
         self._fingerprints = {}
         self.digests = {index: digest for index, digest in self.digests.items() if index in unchanged}
         pairs = {
@@ -185,7 +193,7 @@ class Slot:
         self._fingerprints = {}
 
     def seal(self, header: SlotHeader, spread: Spread = map) -> None:
-        """Digest the copies and make the slot valid."""
+        """Digest the copies and make the slot valid. `spread` is `map`, or the `map` of a thread pool."""
         changed = {index: copy for index, copy in enumerate(self.copies) if index not in self.digests}
         self.digests |= dict(zip(changed, spread(digest_of, changed.values()), strict=True))
         spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]
@@ -208,7 +216,10 @@ class Slot:
         self._fingerprints = {}
 
     def _fits(self, size: int) -> bool:
-        """Whether the mapping can stay. It is far too large once the snapshots omit a base model."""
+        """Whether the mapping can be reused: it holds `size` bytes, lies within the file, and is at most twice `size`.
+
+        A mapping becomes far too large when the snapshots begin to omit a base model.
+        """
         return self._buffer is not None and size <= self._size <= min(2 * size, Path(self.path).stat().st_size)
 
     def _must_grow(self, size: int) -> bool:
@@ -225,6 +236,7 @@ class Slot:
         with Path(self.path).open("r+b") as file:
             lock_for_mapping(file.fileno())
             if self._must_grow(size):
+                # Cut off the old seal before the file grows.
                 file.truncate(max(0, os.fstat(file.fileno()).st_size - SEAL.size))
                 resize_for_mapping(file.fileno(), size)  # a full file system raises here, instead of a later SIGBUS
             data = torch.frombuffer(mmap.mmap(file.fileno(), size, flags=flags), dtype=torch.uint8)

@@ -47,7 +47,7 @@ class ShardMetadata(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """One rank's shard of every tensor in a family. `unit` numbers the shards of that rank that this stands for."""
+    """One rank's shard of every tensor in a family. `unit` is the number of that unit among the rank's units."""
 
     piece: Piece
     dtype: str
@@ -78,45 +78,51 @@ def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
     """
     classes: dict[tuple[Any, ...], int] = {}
     # Shards are in one class if they agree in every field but the name.
-    numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
+    class_numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
     kinds = [(dtype, shape, tag) for dtype, shape, _, _, tag in classes]
-    return [[shard.name for shard in shards], numbers, kinds], [(offsets, local) for _, _, offsets, local, _ in classes]
+    return [[shard.name for shard in shards], class_numbers, kinds], [
+        (offsets, local) for _, _, offsets, local, _ in classes
+    ]
 
 
 def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[Family], list[list[int]]]:
     """Return the families, and for each rank the unit of each of its shards. Equal patterns should be one object."""
-    ranks: dict[int, list[int]] = {}
+    ranks_by_pattern: dict[int, list[int]] = {}
     for rank, pattern in enumerate(patterns):
-        ranks.setdefault(id(pattern), []).append(rank)
-    alike = list(ranks.values())
+        ranks_by_pattern.setdefault(id(pattern), []).append(rank)
+    rank_groups = list(ranks_by_pattern.values())
 
     # A tensor's signature lists its pattern and class numbers in turn. Equal signatures make a family.
-    classes: dict[str, list[int]] = {}
-    for number, group in enumerate(alike):
+    # For example, [0, 2, 1, 3] is a tensor of class 2 in pattern 0, and of class 3 in pattern 1.
+    signatures: dict[str, list[int]] = {}
+    for pattern_number, group in enumerate(rank_groups):
         shard_names, shard_classes, _ = patterns[group[0]]
-        for name, kind in zip(shard_names, shard_classes, strict=True):
-            classes.setdefault(name, []).extend((number, kind))
-    names: dict[tuple[int, ...], list[str]] = {}
-    for name in sorted(classes):
-        names.setdefault(tuple(classes[name]), []).append(name)
+        for name, class_number in zip(shard_names, shard_classes, strict=True):
+            signatures.setdefault(name, []).extend((pattern_number, class_number))
+    names_by_signature: dict[tuple[int, ...], list[str]] = {}
+    for name in sorted(signatures):
+        names_by_signature.setdefault(tuple(signatures[name]), []).append(name)
 
     # Each (pattern, class) of a signature makes all ranks with that pattern holders. Units are numbered per pattern.
     families: list[Family] = []
-    units: list[dict[tuple[int, int], int]] = [{} for _ in alike]
-    for signature, members in names.items():
+    units: list[dict[tuple[int, int], int]] = [{} for _ in rank_groups]
+    for signature, members in names_by_signature.items():
         holders: list[Holder] = []
-        for number, kind in zip(signature[::2], signature[1::2], strict=True):
-            unit = units[number].setdefault((len(families), kind), len(units[number]))
-            _, _, kinds = patterns[alike[number][0]]
-            holders += _holders(alike[number], kinds[kind], places, kind, unit)
+        for pattern_number, class_number in zip(signature[::2], signature[1::2], strict=True):
+            unit = units[pattern_number].setdefault((len(families), class_number), len(units[pattern_number]))
+            _, _, kinds = patterns[rank_groups[pattern_number][0]]
+            holders += _holders(rank_groups[pattern_number], kinds[class_number], places, class_number, unit)
         families.append(Family(members, sorted(holders, key=lambda holder: holder.piece.rank)))
 
     # Look up each shard's unit, once for all ranks with the same pattern.
     family_of = {name: index for index, family in enumerate(families) for name in family.names}
     by_pattern: dict[int, list[int]] = {}
-    for (key, group), own in zip(ranks.items(), units, strict=True):
+    for (pattern_id, group), pattern_units in zip(ranks_by_pattern.items(), units, strict=True):
         shard_names, shard_classes, _ = patterns[group[0]]
-        by_pattern[key] = [own[family_of[name], kind] for name, kind in zip(shard_names, shard_classes, strict=True)]
+        by_pattern[pattern_id] = [
+            pattern_units[family_of[name], class_number]
+            for name, class_number in zip(shard_names, shard_classes, strict=True)
+        ]
     return families, [by_pattern[id(pattern)] for pattern in patterns]
 
 
@@ -133,12 +139,13 @@ def build_catalog(patterns: Sequence[Any], places: Sequence[Any]) -> Catalog:
     """The catalog of the shards that the ranks store. Raises CheckpointError if they contradict each other."""
     shared: dict[str, Listing] = {}
     per_rank: dict[str, list[Listing]] = {}
+    # A layout is a list of pieces, compressed into runs. Equal layouts are stored once, and referred to by number.
     layouts: dict[tuple[Run, ...], int] = {}
     for family in find_families(patterns, places)[0]:
-        copies: dict[tuple[str, str, Sizes], list[Piece]] = {}
+        pieces_by_kind: dict[tuple[str, str, Sizes], list[Piece]] = {}
         for holder in family.holders:
-            copies.setdefault((holder.tag, holder.dtype, holder.shape), []).append(holder.piece)
-        for (tag, dtype, shape), pieces in copies.items():
+            pieces_by_kind.setdefault((holder.tag, holder.dtype, holder.shape), []).append(holder.piece)
+        for (tag, dtype, shape), pieces in pieces_by_kind.items():
             listing = Listing(dtype, list(shape), layouts.setdefault(tuple(find_runs(pieces)), len(layouts)))
             for name in family.names:
                 if tag == PER_RANK:

@@ -58,6 +58,7 @@ class ModelFiles:
     def __init__(self, paths: Iterable[str]) -> None:
         self.paths = list(paths)
         self._by_head: dict[tuple[object, ...], dict[str, list[_Candidate]]] = {}
+        """A cache of candidates: by a shard's (dtype, shape, offsets, local), and then by the checksum HEAD."""
 
     def may_have(self, shard: FrozenShard) -> bool:
         """Whether a tensor in the files begins like the shard."""
@@ -67,8 +68,11 @@ class ModelFiles:
         """Return the shard's content on the CPU, or None if the files lack it."""
         for path, entry, via in self._candidates(shard):
             with suppress(OSError), path.open("rb") as file:
-                row = math.prod(shard.shape[1:])
-                part = _read(file, entry, shard.offsets[0] * row, shard.local[0] * row).view(-1, *shard.shape[1:])
+                # Read the shard's rows whole, since they are consecutive in the file, and then cut the other axes.
+                row_elements = math.prod(shard.shape[1:])
+                part = _read(file, entry, shard.offsets[0] * row_elements, shard.local[0] * row_elements).view(
+                    -1, *shard.shape[1:]
+                )
                 for axis in range(1, len(shard.shape)):
                     part = part.narrow(axis, shard.offsets[axis], shard.local[axis])
                 content = part.to(via).to(shard.dtype).contiguous()
@@ -92,17 +96,17 @@ class ModelFiles:
 
     def _read_heads(self, shard: FrozenShard) -> Iterator[tuple[str, _Candidate]]:
         """Yield the checksum of what each tensor of the shard's shape has at the shard's first elements."""
-        first = sum(offset * math.prod(shard.shape[axis + 1 :]) for axis, offset in enumerate(shard.offsets))
+        first_element = sum(offset * math.prod(shard.shape[axis + 1 :]) for axis, offset in enumerate(shard.offsets))
         # QLoRA loads a model in half precision, and then casts some of its layers to float32.
-        detours = [torch.bfloat16, torch.float16] if shard.dtype == torch.float32 else []
+        intermediate_dtypes = [torch.bfloat16, torch.float16] if shard.dtype == torch.float32 else []
         for path, entries in self._entries.items():
             alike = [entry for entry in entries if tuple(entry.shape) == shard.shape and _is_castable(entry, shard)]
             if not alike:
                 continue
             with suppress(OSError), path.open("rb") as file:
                 for entry in alike:
-                    head = _read(file, entry, first, min(_HEAD_ELEMENTS, shard.local[-1]))
-                    for via in dict.fromkeys([head.dtype, *detours]):
+                    head = _read(file, entry, first_element, min(_HEAD_ELEMENTS, shard.local[-1]))
+                    for via in dict.fromkeys([head.dtype, *intermediate_dtypes]):
                         yield checksums([head.to(via).to(shard.dtype)])[0], _Candidate(path, entry, via)
 
 
@@ -113,6 +117,7 @@ class StoredShards:
         self._folder = folder
         self._rank = rank
         self._known: dict[str, list[tuple[Path, HeaderEntry]]] = {}
+        """By content id: where the files that have been opened so far have that shard."""
 
     def locate(self, shard: FrozenShard) -> Path | None:
         """Return a file that lists the shard, without reading its data."""
@@ -137,9 +142,11 @@ class StoredShards:
         return sorted(paths, key=lambda path: path.name.startswith(file_prefix(self._rank)))
 
     def _places(self, shard: FrozenShard) -> Iterator[tuple[Path, HeaderEntry]]:
+        """Yield each file that has the shard. Further files are opened only while the caller asks for more."""
         yield from self._known.get(shard.content_id, ())
         while self._unopened:
             path = self._unopened.pop()
+            # The store keeps every shard as raw bytes.
             entries = {key: entry for key, entry in _read_entries(path).items() if entry.dtype == "U8"}
             for key, entry in entries.items():
                 self._known.setdefault(key, []).append((path, entry))

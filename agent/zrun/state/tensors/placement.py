@@ -22,11 +22,11 @@ PREFIX: Final = "device/"
 HOST: Final = torch.device("cpu")
 
 _destinations: Final[Any] = WeakIdKeyDictionary()
-"""By tensor from `stage`: its device."""
+"""For each tensor that `stage` has returned, the device to which its caller should copy it."""
 
 
 def record(shards: Iterable[Shard], model_device: torch.device) -> dict[str, str]:
-    """Return the values that say where the shards are."""
+    """Return the values that say where the shards are, such as {"device/": "cuda", "device/NAME": "cpu"}."""
     kinds = {PREFIX: model_device.type}
     for shard in shards:
         device = shard.local.device
@@ -58,6 +58,7 @@ def find_device(
     kind = _saved_kind(source, name)
     if kind == anchor_device.type:
         return anchor_device
+    # Either there is no record, or the tensor was with its anchor, which is now on another kind of device.
     if kind is None or kind == _saved_kind(source, anchor_name):
         return None
     if kind == source.model_device.type:
@@ -109,6 +110,7 @@ def destination_of(tensor: torch.Tensor) -> torch.device | None:
 
 
 def _read_like(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
+    """Read a tensor with the template's sharding and device. Without a template of the saved shape, read it whole."""
     if template is None or is_lazy(template):
         return source.whole(name)
     if tuple(template.shape) != source.shape(name):

@@ -65,11 +65,13 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class _Rivals:
-    """The holders of one part of a family's tensors. `primary`: its dtype and whole shape are the lowest rank's."""
+    """The holders of the same piece of a family's tensors."""
 
     holders: list[Holder]
     tensors: int
+    """How many tensors the family has."""
     primary: bool
+    """Whether their dtype and whole shape are those of the family's lowest rank. If not, each stores its own copy."""
 
 
 class Judge:
@@ -85,17 +87,21 @@ class Judge:
         for family in families:
             by_place: dict[tuple[Any, ...], list[Holder]] = {}
             for holder in family.holders:
+                # `piece[1:]` is the piece without its rank: its offsets and its shape.
                 by_place.setdefault((holder.dtype, holder.shape, *holder.piece[1:]), []).append(holder)
-            first = family.holders[0].dtype, family.holders[0].shape
-            self._rivals += [_Rivals(held, len(family.names), key[:2] == first) for key, held in by_place.items()]
+            primary_form = family.holders[0].dtype, family.holders[0].shape
+            self._rivals += [
+                _Rivals(held, len(family.names), key[:2] == primary_form) for key, held in by_place.items()
+            ]
         self._disputed: set[int] = set()
+        """The indices in `_rivals` of those whose digests differ. `disputed` sets it for `verdicts`."""
 
     def shared(self) -> list[list[int]]:
         """The units that other ranks hold too. Buffers that DDP broadcasts are not compared."""
         return self._units_of(rivals for rivals in self._rivals if len(rivals.holders) > 1)
 
     def disputed(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
-        """The units whose digests differ between their holders."""
+        """Return the units whose digests differ between their holders. `digests[rank][str(unit)]` is one digest."""
         self._disputed = {
             index
             for index, rivals in enumerate(self._rivals)
@@ -115,14 +121,18 @@ class Judge:
                 columns = list(zip(*rows, strict=True))
 
             # Tensors whose holders fall into the same groups share their verdicts.
-            known: dict[tuple[int, ...], list[Verdict]] = {}
+            verdicts_by_grouping: dict[tuple[int, ...], list[Verdict]] = {}
             by_tensor = []
             for column in columns:
+                # Number the digests as they first appear: ("a", "a", "b") becomes (0, 0, 1).
                 numbers: dict[str, int] = {}
                 contents = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
-                by_tensor.append(known.get(contents) or known.setdefault(contents, _judge(rivals, contents)))
+                by_tensor.append(
+                    verdicts_by_grouping.get(contents)
+                    or verdicts_by_grouping.setdefault(contents, _judge(rivals, contents))
+                )
 
-            if len(known) == 1:
+            if len(verdicts_by_grouping) == 1:
                 by_tensor = by_tensor[:1]
             for position, holder in enumerate(rivals.holders):
                 by_rank[holder.piece.rank][holder.unit] = [verdicts[position] for verdicts in by_tensor]
@@ -169,14 +179,14 @@ def assign(
 
     In a group with `preferred` ranks, only those write.
     """
-    known: dict[str, Ranks] = {}
+    unpacked: dict[str, Ranks] = {}
 
     def ranks_of(packed: list[list[int]]) -> Ranks:
-        return known.get(str(packed)) or known.setdefault(str(packed), Ranks(packed))
+        return unpacked.get(str(packed)) or unpacked.setdefault(str(packed), Ranks(packed))
 
     # Many shards share one verdict, whose ranks are unpacked only once.
-    decoded = {id(verdict): verdict for verdict in verdicts}
-    resolved = {key: (ranks_of(verdict[1]), [*map(ranks_of, verdict[2])]) for key, verdict in decoded.items()}
+    distinct_verdicts = {id(verdict): verdict for verdict in verdicts}
+    resolved = {key: (ranks_of(verdict[1]), [*map(ranks_of, verdict[2])]) for key, verdict in distinct_verdicts.items()}
     equal = [resolved[id(verdict)][0] for verdict in verdicts]
 
     writers: list[tuple[int, ...]] = [()] * len(shards)
@@ -191,9 +201,13 @@ def assign(
 
     for group, indices in common.items():
         sizes = {index: shards[index].bytes for index in indices}
-        able = [member for member in preferred or () if member in group] or group
-        count = min(len(able), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
-        loads = [(0, able[number * len(able) // count]) for number in range(count)]  # spread over the nodes
+        candidates = [member for member in preferred or () if member in group] or group
+        writer_count = min(len(candidates), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
+        # A heap of (bytes assigned, rank).
+        loads = [
+            (0, candidates[number * len(candidates) // writer_count]) for number in range(writer_count)
+        ]  # spread over the nodes
+        # Ties are broken by the shard's metadata without its tag, which is the same on all members.
         for index in sorted(indices, key=lambda index: (-sizes[index], shards[index][:5])):
             load, writer = loads[0]
             heapq.heapreplace(loads, (load + sizes[index], writer))

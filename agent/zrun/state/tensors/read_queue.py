@@ -36,6 +36,8 @@ class StoredRange:
 
 @dataclass(frozen=True, slots=True)
 class _Read:
+    """A queued read. Threads read its `parts` and feed `check`. `then` is called once the digest has been verified."""
+
     source: StoredRange
     check: digests.SplitCheck
     parts: list[Future[None]]
@@ -51,7 +53,7 @@ class _Read:
 
 
 class ReadQueue:
-    """A target is defined only once `finish` has returned. Call `close` before closing the files.
+    """Reads in the background. A target has its content only after `finish`. Call `close` before closing the files.
 
     Any method may raise the CheckpointError or OSError of an earlier read. The other reads are then abandoned.
     """
@@ -63,6 +65,7 @@ class ReadQueue:
         self._storages: set[int] = set()
         """The memory that the queued reads will write."""
         self._staging: torch.Tensor | None = None
+        """The buffer of `read_staged`. Queued reads occupy its first `_staged_bytes`."""
         self._staged_bytes = 0
 
     def read(self, source: StoredRange, target: torch.Tensor) -> None:
@@ -79,6 +82,7 @@ class ReadQueue:
         self._claim(target)
         size = source.end - source.start
         if self._staging is None or self._staged_bytes + size > len(self._staging):
+            # Finishing empties the buffer. It also drops all claims, so the target is claimed again.
             self.finish()
             self._claim(target)
             if self._staging is None or size > len(self._staging):

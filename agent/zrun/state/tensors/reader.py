@@ -71,6 +71,7 @@ class CheckpointReader:
         self._reads = ReadQueue(cores_per_rank(world_size))
         self._files: dict[str, OpenFile] = {}
         self._indexes: dict[int, tuple[str, FileIndex]] = {}
+        """By saving rank: the name of its file, and that file's index."""
         self._open = ExitStack()
         self._stored = StoredShards(store_of(folder) if manifest.omitted else None, rank)
         self.lacking: list[str] | None = None
@@ -78,12 +79,14 @@ class CheckpointReader:
         self.model_device = torch.device("cpu")
         """Where the model is that this state is loaded into. See `placement`."""
         self._place: OpenFolder | None = None
+        """The checkpoint's folder, which is open inside the `with` block."""
 
-        own: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
+        # Values are the state that is not tensors. HOLDERS lists the ranks for each value that only some ranks had.
+        values_by_rank: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
         holders: Mapping[str, list[int]] = manifest.values.get(HOLDERS, {}) if self.same_world else {}
         hidden = {RANKS, HOLDERS, *(key for key, ranks in holders.items() if rank not in ranks)}
         shared = {key: value for key, value in manifest.values.items() if key not in hidden}
-        self.values: dict[str, Any] = shared | dict(own.get(str(rank), {}) if self.same_world else {})
+        self.values: dict[str, Any] = shared | dict(values_by_rank.get(str(rank), {}) if self.same_world else {})
 
     @cached_property
     def model_files(self) -> ModelFiles:
@@ -96,7 +99,7 @@ class CheckpointReader:
         return self
 
     def _hold(self) -> None:
-        sizes = {shard.path: shard.bytes for shard in self.manifest.files}
+        sizes = {rank_file.path: rank_file.bytes for rank_file in self.manifest.files}
         self._place = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
 
     def __exit__(
@@ -143,7 +146,8 @@ class CheckpointReader:
         """Like `fill`, but the shard is undefined until `finish`, so that several shards are read at once."""
         name = self._stored_name(shard.name)
         if name != shard.name and shard.bytes and self.has(shard.name) and not self._has_part(name, shard):
-            name = shard.name  # only another shard of this rank differed
+            # The per-rank copy is of another of this rank's shards of the tensor. This shard has the shared name.
+            name = shard.name
         entry = self.manifest.tensors[name]
         if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
             raise CheckpointError(
@@ -151,11 +155,11 @@ class CheckpointReader:
                 f"here it is {shard.local.dtype}{list(shard.shape)}"
             )
 
-        missing = shard.local.numel()
-        if not missing:
+        missing_elements = shard.local.numel()
+        if not missing_elements:
             return
         for chunk in self._chunks(name, shard):
-            if missing <= 0:
+            if missing_elements <= 0:
                 break
             overlap = _overlap(chunk, shard)
             if overlap is None:
@@ -164,9 +168,9 @@ class CheckpointReader:
                 self._copy_omitted(chunk, _frozen(chunk, entry), shard, overlap)
             else:
                 self._copy(chunk, shard, overlap)
-            missing -= math.prod(end - begin for begin, end in overlap)
-        if missing > 0:
-            raise CheckpointError(f"{shard.name}: {missing} of {shard.local.numel()} elements are missing")
+            missing_elements -= math.prod(end - begin for begin, end in overlap)
+        if missing_elements > 0:
+            raise CheckpointError(f"{shard.name}: {missing_elements} of {shard.local.numel()} elements are missing")
 
     def _stored_name(self, name: str) -> str:
         """Return the name of this rank's own copy of a tensor if there is one to use, and else the shared name."""
@@ -180,9 +184,9 @@ class CheckpointReader:
         return self.manifest.tensors[self._stored_name(name)]
 
     def _has_part(self, name: str, shard: Shard) -> bool:
-        """Whether the stored tensor overlaps the shard. Other dimensions count too, so that the caller reports them."""
-        alike = len(self.manifest.tensors[name].shape) == len(shard.shape)
-        return not alike or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
+        """Whether the stored tensor overlaps the shard, or has another number of axes, which the caller reports."""
+        has_same_axes = len(self.manifest.tensors[name].shape) == len(shard.shape)
+        return not has_same_axes or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Chunks of the stored tensor `name`, among them all that overlap the shard."""
@@ -198,16 +202,18 @@ class CheckpointReader:
 
     def _locate(self, name: str, piece: Piece) -> Chunk:
         if piece.rank not in self._indexes:
-            shard = self._file_of.get(piece.rank)
-            self._indexes[piece.rank] = (shard.path, shard.read_index(self._file(shard.path))) if shard else ("", {})
+            rank_file = self._file_of.get(piece.rank)
+            self._indexes[piece.rank] = (
+                (rank_file.path, rank_file.read_index(self._file(rank_file.path))) if rank_file else ("", {})
+            )
         return find_chunk(*self._indexes[piece.rank], name, piece)
 
     @cached_property
     def _file_of(self) -> dict[int, ShardFile]:
-        return {shard.rank: shard for shard in self.manifest.files}
+        return {rank_file.rank: rank_file for rank_file in self.manifest.files}
 
     def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: list[tuple[int, int]]) -> None:
-        """Keep what the shard has if that is the saved content, as it is if the script has rebuilt it."""
+        """Fill in an omitted chunk. Nothing is read if the script has already built the same content in the shard."""
         present = shard.local.detach()
         for axis, (begin, end) in enumerate(overlap):
             present = present.narrow(axis, begin - shard.offsets[axis], end - begin)
@@ -234,13 +240,13 @@ class CheckpointReader:
         target = shard.local.detach()
         label = f"{chunk.file}: {shard.name}"
         source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, label)
-        exact = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
-        stored = self.values.get(STORED_DTYPES, {}).get(shard.name)
-        dtype = dtype_of(stored, shard.name) if stored else target.dtype
+        is_same_piece = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
+        stored_dtype = self.values.get(STORED_DTYPES, {}).get(shard.name)
+        dtype = dtype_of(stored_dtype, shard.name) if stored_dtype else target.dtype
         if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
             raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
 
-        if exact and _is_plain(target) and dtype == target.dtype:
+        if is_same_piece and _is_plain(target) and dtype == target.dtype:
             self._reads.read(source, target)
         else:
             self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
@@ -248,6 +254,7 @@ class CheckpointReader:
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:
             if len(self._files) >= MAX_OPEN_FILES and self._place is not None:
+                # Queued reads still use the open files.
                 self.finish()
                 self._files.clear()
                 self._place.close_files()

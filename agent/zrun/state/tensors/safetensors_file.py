@@ -56,47 +56,53 @@ def write(
     """
     entries = sort_entries(_entry(name, tensor) for name, tensor in tensors.items())
     sizes = {entry.name: dense(tensors[entry.name]).nbytes for entry in entries}
-    room = 0
-    if index is not None:  # the header must state its size before the positions and digests are known
-        furthest = 2 * HEADER_LIMIT + sum(sizes.values())
-        room = len(index(dict.fromkeys(sizes, Span(furthest, furthest, "0" * digests.LONGEST))))
-        entries.append(Entry(INDEX, "U8", [room], room))
-    head = encode_header(entries, metadata or {})
+    index_bytes = 0
+    if index is not None:
+        # The header states the index's size, before positions and digests are known. So the index is measured with
+        # the longest possible ones, and later padded to that size.
+        largest_offset = 2 * HEADER_LIMIT + sum(sizes.values())
+        index_bytes = len(index(dict.fromkeys(sizes, Span(largest_offset, largest_offset, "0" * digests.LONGEST))))
+        entries.append(Entry(INDEX, "U8", [index_bytes], index_bytes))
+    header = encode_header(entries, metadata or {})
 
-    taken = known or {}
-    pending: dict[str, Future[str]] = {}
+    known_digests = known or {}
+    pending_digests: dict[str, Future[str]] = {}
     pool = ThreadPoolExecutor(1, "zrun-digest")  # hashing releases the GIL, so it overlaps with writing
-    with get_storage(path).new_file(path, len(head) + sum(sizes.values()) + room) as file:
+    with get_storage(path).new_file(path, len(header) + sum(sizes.values()) + index_bytes) as file:
         try:
-            file.write(memoryview(head))
-            half = sum(sizes.values()) // 2
+            file.write(memoryview(header))
+            bytes_to_middle = sum(sizes.values()) // 2
             for name, size in sizes.items():
                 tensor = on_cpu(tensors[name])
-                if name not in taken:
-                    pending[name] = pool.submit(digest_of, tensor)
+                if name not in known_digests:
+                    pending_digests[name] = pool.submit(digest_of, tensor)
                 file.write(view_of(tensor))
-                if name in pending and tensor.data_ptr() != tensors[name].data_ptr():
-                    pending[name].result()  # so that temporary copies do not pile up
+                if name in pending_digests and tensor.data_ptr() != tensors[name].data_ptr():
+                    pending_digests[name].result()  # so that temporary copies do not pile up
                 # A point for injected faults, at the tensor that crosses the middle of the file.
-                if 0 <= half < size:
+                if 0 <= bytes_to_middle < size:
                     reached("write")
-                half -= size
+                bytes_to_middle -= size
 
             spans: dict[str, Span] = {}
-            offset = len(head)
+            offset = len(header)
             for name, size in sizes.items():
-                spans[name] = Span(offset, offset + size, taken[name] if name in taken else pending[name].result())
+                spans[name] = Span(
+                    offset,
+                    offset + size,
+                    known_digests[name] if name in known_digests else pending_digests[name].result(),
+                )
                 offset += size
             if index is not None:
-                text = memoryview(index(spans).ljust(room))
+                text = memoryview(index(spans).ljust(index_bytes))
                 file.write(text)
-                spans[INDEX] = Span(offset, offset + room, digests.digest(text))
+                spans[INDEX] = Span(offset, offset + index_bytes, digests.digest(text))
 
             reached("fsync")
             file.finish()
         finally:
             pool.shutdown(cancel_futures=True)  # skip the remaining digests after a failed write
-    return WriteResult(offset + room, digests.digest(memoryview(head)), spans)
+    return WriteResult(offset + index_bytes, digests.digest(memoryview(header)), spans)
 
 
 def digest_of(tensor: torch.Tensor) -> str:

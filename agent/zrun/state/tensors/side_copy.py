@@ -4,7 +4,7 @@ Nothing locks the tensors meanwhile, so the copy is verified by content. The dev
 the script's next kernel, and the host computes those of the finished copies. This finds a write of any kind and timing,
 including one through `.data` or from a graph, and one that is undone before the copy ends.
 
-   training thread    start: queue the checksums | forward and backward | fence: wait for the copies | update
+    training thread    start: queue the checksums | forward and backward | fence: wait for the copies | update
     another thread                                | run: queue the copies, wait for them, and verify them
 """
 
@@ -41,6 +41,7 @@ class SideStream:
 
     def can_verify(self) -> bool:
         """Whether the device computes the same checksums as the host."""
+        # The factor is arbitrary. It spreads the values over all 64 bits.
         probe = torch.arange(_PROBE_WORDS, device="cpu") * 0x1234567_89ABCDEF
         return checksums([probe.to(self.device)]) == checksums([probe])
 
@@ -63,6 +64,7 @@ class SideStream:
 
     def fence(self) -> None:
         """Make the current stream's further work wait for the copy. The host waits only until it is queued."""
+        # A forked child lacks the thread that queues the copy, and would wait for it forever.
         if (copy := self._copy) is None or os.getpid() != self._pid:
             return
         stream = self._module.current_stream(self.device)
@@ -91,13 +93,17 @@ class SideCopy:
         self._names = names
         sources = [source for _, source in pairs]
         self._addresses = [source.data_ptr() for source in sources]
+        """Where each source's memory was at the start. Another address means that the script has freed it."""
         self._packs = find_packs(sources)
         """Groups of sources, by index, that get one checksum together."""
         self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
         self._summed = record_event(device)
+        """The device event that follows the checksums."""
         self._queued = threading.Event()
         self._done: Any = None
+        """The device event that follows the copies, while they are under way."""
         self._complete = False
+        """Whether the copy of every tensor was queued."""
 
     def queued(self) -> Any:
         """Wait until no more copies will be queued. Return the event that follows them, or None if they are over."""
@@ -124,8 +130,8 @@ class SideCopy:
             self._done = None
 
         actual = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
-        for pack, checksum, (own,) in zip(self._packs, expected, actual, strict=True):
-            if own != checksum:
+        for pack, device_checksum, (host_checksum,) in zip(self._packs, expected, actual, strict=True):
+            if host_checksum != device_checksum:
                 others = f" or one of {len(pack) - 1} other tensors" if len(pack) > 1 else ""
                 raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
         SideCopy.verified += 1
@@ -154,7 +160,7 @@ class SideCopy:
         return expected
 
     def _require_own_stream(self) -> None:
-        """torch hands out its streams in rotation, so the script may have got the same one."""
+        """Raise if the script captures a graph on this stream. torch hands out streams in rotation, so it may."""
         if is_capturing(self._stream):
             raise CheckpointError("the script captures a graph on the stream of the copy")
 

@@ -27,17 +27,18 @@ _UNPINNED_COPIES: Final = 2
 """Pinning takes longer than it saves in one copy, and a short job makes only two: its initial and final checkpoint."""
 
 Pair = tuple[torch.Tensor, torch.Tensor]
+"""The (target, source) of one copy."""
 Spread = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 """A `map` that may use several threads."""
 
 
 def cores_per_rank(world_size: int) -> int:
     """Return the number of usable cores per rank on this node, rounded down, possibly to 0."""
-    here = int(env.of_rank("LOCAL_WORLD_SIZE") or world_size)
+    local_ranks = int(env.of_rank("LOCAL_WORLD_SIZE") or world_size)
     cores = len(os.sched_getaffinity(0))
     if (nodes := allowance.nodes_on_host()) > 1:  # Slurm may not have bound each task to its own CPUs
         cores = min(cores, int(env.get("SLURM_CPUS_ON_NODE") or cores) // nodes)
-    return cores // max(1, here)
+    return cores // max(1, local_ranks)
 
 
 def staging_limit() -> float:
@@ -57,6 +58,7 @@ class StagingBuffers:
         self._threads = copy_threads(cores)
         self._unpinned_copies = unpinned_copies
         self._copies = 0
+        """How often the buffers have been filled. They are pinned once this exceeds `_unpinned_copies`."""
         self._unpinned: list[torch.Tensor] = []
         self._slots: dict[tuple[str, int], torch.Tensor] = {}
         """The range of a buffer that belongs to each shard, by the shard's key and size in bytes."""
@@ -97,11 +99,12 @@ class StagingBuffers:
         if self.bytes > 2 * sum(aligned(size) for _, size in wanted.values()):
             self.release()
 
+        # The shards that have no range yet share one new buffer. A slot is (the shard's key, its size in bytes).
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(aligned(size) for _, size in missing)
         if size:
-            room = allocate_host(size)
-            self._unpinned.append(room)
+            new_buffer = allocate_host(size)
+            self._unpinned.append(new_buffer)
 
         self._copies += 1
         while self._unpinned and self._copies > self._unpinned_copies:
@@ -111,7 +114,7 @@ class StagingBuffers:
 
         offset = 0
         for slot in missing:
-            self._slots[slot] = room[offset : offset + slot[1]]
+            self._slots[slot] = new_buffer[offset : offset + slot[1]]
             offset += aligned(slot[1])
         self.bytes += size
         allowance.report_staged(self.bytes)
@@ -142,15 +145,15 @@ def _copy_on_host(pairs: list[Pair], threads: int) -> None:
         return
 
     pieces = [piece for target, source in pairs for piece in _pieces(target, source)]
-    lots: list[list[Pair]] = [[] for _ in range(threads)]
+    pieces_by_thread: list[list[Pair]] = [[] for _ in range(threads)]
     loads = [0] * threads
     for piece in pieces:
-        least = loads.index(min(loads))
-        lots[least].append(piece)
-        loads[least] += piece[0].nbytes
+        least_loaded = loads.index(min(loads))
+        pieces_by_thread[least_loaded].append(piece)
+        loads[least_loaded] += piece[0].nbytes
     with ThreadPoolExecutor(threads, "zrun-copy") as pool:
-        for done in [pool.submit(_copy_all, lot) for lot in lots]:
-            done.result()
+        for future in [pool.submit(_copy_all, thread_pieces) for thread_pieces in pieces_by_thread]:
+            future.result()
 
 
 def _pieces(target: torch.Tensor, source: torch.Tensor) -> Sequence[Pair]:

@@ -27,7 +27,11 @@ _FACTORIES: Final[dict[str, Callable[[], Any]]] = {kind.__name__: kind for kind 
 
 
 def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = None) -> Any:
-    """`value` as plain JSON. Tensors go into `tensors` under `where/...`; without it they are refused."""
+    """Return `value` as plain JSON. `where` is its path in the state, which names its tensors and appears in errors.
+
+    Tensors are added to `tensors`, and are refused if that is None. With `where="opt"`, the value
+    {"betas": (0.9, 0.99), "avg": tensor} becomes {"betas": {"~tuple": [0.9, 0.99]}, "avg": {"~tensor": "opt/avg"}}.
+    """
     kind = type(value)
     if value is None or kind in _AS_IS:
         return value
@@ -35,6 +39,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
         tensors[where] = value
         return {"~tensor": where}
     if kind is str:
+        # This replaces the job's declared secrets with references, which `reveal_in_state` resolves.
         return hide_in_state(value)
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
         number = float(value)
@@ -69,10 +74,10 @@ def _encode_all(values: Iterable[Any], where: str, tensors: dict[str, torch.Tens
 
 def _encode_mapping(value: dict[Any, Any], where: str, tensors: dict[str, torch.Tensor] | None) -> Any:
     kind = type(value)
-    name = _MAPPINGS.get(kind)
-    if name is None and kind is not collections.defaultdict:
+    tag = _MAPPINGS.get(kind)
+    if tag is None and kind is not collections.defaultdict:
         raise CheckpointError(f"{where} is a {kind.__module__}.{kind.__qualname__}; only plain dicts can be saved")
-    if name == "dict" and {*map(type, value)} <= {str} and not _looks_tagged(value):
+    if tag == "dict" and {*map(type, value)} <= {str} and not _looks_tagged(value):
         return {key: encode(item, f"{where}/{key}", tensors) for key, item in value.items()}
 
     pairs = [[encode(key, f"{where} (a key)"), encode(item, f"{where}/{key}", tensors)] for key, item in value.items()]
@@ -80,10 +85,11 @@ def _encode_mapping(value: dict[Any, Any], where: str, tensors: dict[str, torch.
     for factory_name, supported in _FACTORIES.items():
         if factory is supported:
             return {"~default": [factory_name, pairs]}
-    return {f"~{name or 'dict'}": pairs}
+    return {f"~{tag or 'dict'}": pairs}
 
 
 def _encode_wrapper(value: Any, where: str, tensors: dict[str, torch.Tensor]) -> Any:
+    """Encode a tensor subclass that keeps its data in inner tensors, such as a quantized weight."""
     attributes, context = value.__tensor_flatten__()
     inner = encode({name: getattr(value, name) for name in attributes}, where, tensors)
     metadata = encode([context, value.shape, value.stride()], f"{where}/metadata")
@@ -126,6 +132,7 @@ def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | Non
     if isinstance(value, torch.device):
         return {"~device": str(value)}
 
+    # A NumPy array is stored as a tensor, so it needs the native byte order and a dtype that torch has.
     if is_array(value) and value.ndim and value.dtype.isnative and value.itemsize <= 8 and tensors is not None:
         shareable = value.flags.c_contiguous and value.flags.writeable
         return {"~array": encode(torch.from_numpy(value if shareable else value.copy()), where, tensors)}
@@ -185,6 +192,6 @@ _DECODERS: Final[dict[str, Callable[[Any, Callable[[str], torch.Tensor]], Any]]]
 
 def flatten_into(key: str, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
     """Add the tensors in `state` to `shards` as this rank's own, and the rest to `values`."""
-    loose: dict[str, torch.Tensor] = {}
-    values[key] = encode(state, key, loose)
-    shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+    tensors: dict[str, torch.Tensor] = {}
+    values[key] = encode(state, key, tensors)
+    shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]

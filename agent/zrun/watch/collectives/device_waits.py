@@ -68,9 +68,11 @@ class DeviceWaits:
         self._device: torch.device | None = None
         """The GPU of the rank's collectives. None until the hooks are attached."""
         self._next_at = 0
+        """The step at whose end the cycle next advances."""
         self._stream: Any = None
         """The training stream while sampling, and None otherwise."""
         self._thread = 0
+        """The id of the training thread."""
         self._events: list[Any] = []
         self._used = self._depth = 0
         """`_used` counts the events of this sample. `_depth` counts the open waits, of which the outermost is timed."""
@@ -116,6 +118,7 @@ class DeviceWaits:
         """Move to the next state of the cycle, at the end of a step."""
         if self._device is None:
             self._attach()
+            # Without a GPU collective so far, look again after steps 2, 4, 8 and 16, and then every EVERY_STEPS.
             self._next_at = step + (1 if self._device is not None else min(step, EVERY_STEPS))
             return
 
@@ -125,6 +128,7 @@ class DeviceWaits:
                 self._abandon()
             self._record()
             self._stream = None
+            # The sample was abandoned, so there is nothing to read.
             if not self._used:
                 self._next_at = step + EVERY_STEPS
         elif not self._used:
@@ -135,6 +139,7 @@ class DeviceWaits:
             self._cost_s = 0.0
             self._record()
         elif self._events[self._used - 1].query():
+            # The device has reached the sample's last event.
             self._read(step)
 
     def _attach(self) -> None:
@@ -145,6 +150,7 @@ class DeviceWaits:
         self._publish(None)
         self._patches.around(_BACKWARD, self._around_backward)
         self._patches.around(_BROADCAST, self._timed)
+        # The feature's other targets in the hook table are methods, which are wrapped only while sampling.
         for target in set(self._patches.targets(Kind.WRAPPER)) - {_BACKWARD, _BROADCAST}:
             self._patches.on_lookup(target, self._choose_stream_wait if target == _WAIT_EVENT else self._choose)
 
@@ -208,6 +214,7 @@ class DeviceWaits:
         return dynamo.wrap(method, self._timed) if self._is_sampling() else None
 
     def _choose_stream_wait(self, method: Any) -> Any:
+        """Like `_choose`, for `Stream.wait_event`. Only a wait of the training stream holds up the step."""
         is_sampling = self._is_sampling() and getattr(method, "__self__", None) == self._stream
         return dynamo.wrap(method, self._timed) if is_sampling else None
 
@@ -234,6 +241,8 @@ class DeviceWaits:
         """Time the wait for the gradients at the end of a backward pass.
 
         DDP and FSDP wait for their gradients in the engine's final callbacks. Ours is queued before theirs.
+        A callback can be queued only during the pass. So `watch` hooks the graph's root, that hook (`queue`) queues
+        the callback, and the callback (`begin`) opens the wait. The wait ends when the pass returns.
         """
         begun: list[bool] = []
         hooks = Patches(self._patches.feature)
@@ -247,6 +256,7 @@ class DeviceWaits:
             torch.autograd.Variable._execution_engine.queue_callback(dynamo.hidden(begin))  # noqa: SLF001 - as DDP does
 
         def watch() -> None:
+            # The first argument has the tensors to differentiate, usually just the loss.
             root = getattr(args[0][0], "grad_fn", None) if args and args[0] else None
             compiled = getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False)
             if root is not None and not compiled:

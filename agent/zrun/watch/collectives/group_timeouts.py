@@ -30,7 +30,7 @@ class GroupTimeouts:
         self._settings = rank.settings
         self._guard = Guard("collective timeout hook", rank.warn)
         self._replaced: dict[float, float] = {}
-        """A timeout that zrun chose -> torch's default, which it replaced."""
+        """For each timeout that zrun has chosen, the default of torch that it has replaced, in seconds."""
         self._created: dict[str, float] = {}
         """By group name, the timeout with which the group was created."""
         self._longest_s = 0.0
@@ -44,6 +44,7 @@ class GroupTimeouts:
 
         def default_timeout(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             default = original(*args, **kwargs)
+            # The guard makes `choose` return None after an error.
             return choose(default) or default
 
         patches.around("_get_default_timeout", default_timeout)
@@ -51,6 +52,7 @@ class GroupTimeouts:
 
     def adopt(self, earlier: "GroupTimeouts") -> None:
         """Take over what an earlier context of this process knows of its groups."""
+        # This copies every attribute but the guard.
         vars(self).update(vars(earlier), _guard=self._guard)
 
     def of(self, group: Any) -> tuple[float, float]:
@@ -66,8 +68,10 @@ class GroupTimeouts:
             return timedelta(seconds=settings.collective_s or default_s)
 
         seconds = round(max(settings.longest_wait_s, self._longest_s, default_s) + _MARGIN_S)
+        # A group that is split from another inherits only the number. So each default needs a number of its own,
+        # by which `of` can find it again.
         while self._replaced.setdefault(seconds, default_s) != default_s:
-            seconds += 1  # a distinct value per default, because a split group only inherits the number
+            seconds += 1
         return timedelta(seconds=seconds)
 
     def _record(self, *args: Any, **kwargs: Any) -> Observation:

@@ -44,8 +44,10 @@ class Recorder:
         from torch._C._distributed_c10d import ProcessGroup, Work
 
         self._inherited: list[object] = []
+        """In a forked child, the parent's pending collectives and markers. They are kept only to never be freed."""
         self._reset(rank)
         self._guard = Guard("collective recorder", self._disable)
+        # The dispatcher passes groups and Works as boxed script objects. `unbox` returns the ordinary Python object.
         self._group = ProcessGroup.unbox
         self._work = Work.unbox
         self._names: dict[str, int] = {}
@@ -53,6 +55,7 @@ class Recorder:
 
         key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
         self._below = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
+        """The dispatch keys after BackendSelect. Passing a call on with only these avoids entering the kernel again."""
         library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
         self._library = library  # freeing it would unregister the kernels
         for name, heartbeat_name in OPERATORS.items():
@@ -79,10 +82,10 @@ class Recorder:
 
     def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
         """Return the kernel for one c10d operator, whose number in the heartbeat is `op`."""
-        kinds = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001
-        group_index = next(index for index, kind in enumerate(kinds) if kind.endswith("ProcessGroup"))
-        names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
-        async_index = next((index for index, name in enumerate(names) if name in ASYNC_NAMES), None)
+        argument_types = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001
+        group_index = next(index for index, kind in enumerate(argument_types) if kind.endswith("ProcessGroup"))
+        argument_names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
+        async_index = next((index for index, name in enumerate(argument_names) if name in ASYNC_NAMES), None)
         redispatch = operator.redispatch
         below = self._below
         guard = self._guard
@@ -91,10 +94,10 @@ class Recorder:
             collective = result = None
             if not guard.disabled:
                 with guard:
-                    group = self._group(_argument(arguments, kwargs, group_index, names[group_index]))
+                    group = self._group(_argument(arguments, kwargs, group_index, argument_names[group_index]))
                     is_async = True
                     if async_index is not None:
-                        is_async = _argument(arguments, kwargs, async_index, names[async_index])
+                        is_async = _argument(arguments, kwargs, async_index, argument_names[async_index])
                     collective = self._enter(op, group, arguments[:group_index], blocking=is_async is False)
 
             try:
@@ -123,9 +126,9 @@ class Recorder:
             return None
 
         name = group.group_name
-        code = self._names.get(name)
-        if code is None:
-            code = self._names[name] = zlib.crc32(name.encode())
+        group_code = self._names.get(name)
+        if group_code is None:
+            group_code = self._names[name] = zlib.crc32(name.encode())
 
         # `tensors` are the operator's arguments before its group. Each is a tensor or a nested list of tensors.
         size = _bytes_in(tensors[0])
@@ -136,15 +139,15 @@ class Recorder:
         on_device = device is not None
         is_point_to_point = OPS[op] in POINT_TO_POINT
         if not is_point_to_point:
-            self.markers.enqueue(code, op, size, device)
+            self.markers.enqueue(group_code, op, size, device)
 
         with self._lock:
             self._leave(at_boundary=True)
             sequence = heartbeat.enter_collective(
-                op, code, size, blocking=blocking and not on_device, on_device=on_device
+                op, group_code, size, blocking=blocking and not on_device, on_device=on_device
             )
-            collective = _PendingCollective(sequence, op, code, on_device=on_device)
-            self._inside.setdefault((code, is_point_to_point), deque()).append(collective)
+            collective = _PendingCollective(sequence, op, group_code, on_device=on_device)
+            self._inside.setdefault((group_code, is_point_to_point), deque()).append(collective)
         return collective
 
     def _on_return(self, collective: "_PendingCollective", work: Any) -> None:
@@ -167,8 +170,8 @@ class Recorder:
             return
         for key, queue in list(self._inside.items()):
             while queue and queue[0].is_over(at_boundary=at_boundary):
-                left = queue.popleft()
-                heartbeat.leave_collective(left.sequence)
+                completed = queue.popleft()
+                heartbeat.leave_collective(completed.sequence)
             if not queue:
                 del self._inside[key]
 
@@ -195,6 +198,7 @@ class _PendingCollective:
         self.op = op
         self.group = group
         self.returned = self.blind = False
+        """Whether the backend's call has returned, and whether its Work never reports completion."""
         self.work: Any = None
 
     def is_over(self, *, at_boundary: bool) -> bool:

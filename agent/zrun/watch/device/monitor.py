@@ -24,6 +24,7 @@ from zrun.watch.rank.context import RankContext
 
 _INTERVAL_S: Final = 0.25
 _HOST_STILL_S: Final = 0.5
+"""How long the host must have made no progress before the device is queried."""
 
 
 class DeviceMonitor:
@@ -50,6 +51,7 @@ class DeviceMonitor:
             if is_on("device-monitor"):
                 start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
 
+        # The agent asks through the heartbeat. An abort releases a rank that is blocked in a device collective.
         if heartbeat.abort_asked() and not self._aborting and is_on("communicator-abort"):
             self._aborting = True
             start_thread(Guard("communicator abort", rank.warn), device, lambda: abort_communicators(rank))
@@ -89,6 +91,7 @@ class DeviceMonitor:
         self._status = status
         heartbeat.put_device_status(status)
 
+        # The first test holds if one of the three cases above has just occurred.
         if status.pending_since == now and not status.has_pending_marker:
             # A probe shows whether the device still advances after its last marker. It goes to the default stream,
             # which is never captured. Unlike torch.Event, the module's Event releases the GIL if the queue is full.

@@ -82,7 +82,7 @@ def _locals_of(frame: FrameType) -> Mapping[str, Any]:
     Before Python 3.13, reading a function's variables leaves a copy of them in its frame.
 
     An exception in that copy would form a cycle with the frame, and keep the script's models until the next collection.
-    A trace function writes the copy back, so it must stay whole under one.
+    So exceptions are removed from the copy, except under a trace function, with which Python writes the copy back.
     """
     frame_copy = frame.f_locals
     variables = dict(frame_copy)
@@ -271,6 +271,7 @@ class FlowAnalysis:
         if called.co_name == "__next__" and may_be_replaced:
             return True
         if called.co_name == "__getitem__" and (may_be_replaced or isinstance(self._error, IndexError)):
+            # An explicit `x[i]` is a BINARY instruction, and consumes nothing. Any other caller may be iterating.
             return not current_op.startswith("BINARY")
 
         if not may_be_replaced and not isinstance(self._error, AttributeError):
@@ -338,6 +339,7 @@ class FlowAnalysis:
         code = self._function.code
         body_start = self._after_jump(number)
         body = (body_start, how)
+        # The jump before the body is the one that is taken if the clause does not match.
         next_clause = (self._function.number_from(int(code[body_start - 1].argval)), how)
         if how is Propagation.ITSELF:
             caught_types = evaluate(code, number - 1, self._names)
@@ -356,24 +358,25 @@ class FlowAnalysis:
         callee = find_callee(self._function.code, number, self._names)
         if callee is UNKNOWN:
             return False
-        quitters = (*_EXIT_FUNCTIONS, *(getattr(builtins, name, sys.exit) for name in ("exit", "quit")))
-        return any(callee is quitter for quitter in quitters)
+        exit_functions = (*_EXIT_FUNCTIONS, *(getattr(builtins, name, sys.exit) for name in ("exit", "quit")))
+        return any(callee is exit_function for exit_function in exit_functions)
 
     def _exit_propagates(self, number: int) -> bool:
         """Return whether the `__exit__` that this WITH_EXCEPT_START calls is certain to return a false value."""
         code = self._function.code
-        handler = self._function.code[number - 1].offset
-        begins = [entry.start for entry in self._function.handlers if entry.target == handler]
-        if not begins:
+        handler_offset = self._function.code[number - 1].offset
+        guarded_starts = [entry.start for entry in self._function.handlers if entry.target == handler_offset]
+        if not guarded_starts:
             return False
 
         # The instruction that enters the context manager comes shortly before the range that the handler guards.
-        start = self._function.number_from(min(begins))
-        for entry in range(start - 1, max(-1, start - 1 - _NEAR), -1):
-            if code[entry].opname == "BEFORE_WITH" or (
-                code[entry].opname == "COPY" and code[entry + 1].opname == "LOAD_SPECIAL"
+        start = self._function.number_from(min(guarded_starts))
+        for candidate in range(start - 1, max(-1, start - 1 - _NEAR), -1):
+            # Python 3.14 has COPY and LOAD_SPECIAL in place of BEFORE_WITH.
+            if code[candidate].opname == "BEFORE_WITH" or (
+                code[candidate].opname == "COPY" and code[candidate + 1].opname == "LOAD_SPECIAL"
             ):
-                return self._manager_propagates(entry - 1)
+                return self._manager_propagates(candidate - 1)
         return False
 
     def _manager_propagates(self, last: int) -> bool:
@@ -405,21 +408,23 @@ def factory_propagates(callee: Callable[..., Any], error: BaseException) -> bool
         return _class_propagates(callee)
     if callee in (open, io.open):
         return True
-    inner = getattr(callee, "__wrapped__", None)
+    # `@contextmanager` returns a function of contextlib's, which wraps the user's generator.
+    generator_function = getattr(callee, "__wrapped__", None)
     if (
         isinstance(callee, FunctionType)
-        and isinstance(inner, FunctionType)
+        and isinstance(generator_function, FunctionType)
         and callee.__code__.co_filename.endswith("contextlib.py")
     ):
-        return _generator_propagates(inner, error)
+        return _generator_propagates(generator_function, error)
     return False
 
 
 def _class_propagates(kind: type) -> bool:
-    exit_ = next((vars(base)["__exit__"] for base in kind.__mro__ if "__exit__" in vars(base)), None)
-    if isinstance(exit_, FunctionType):
-        return always_returns_false(exit_.__code__)
-    return exit_ is not None and kind.__module__ in _HARMLESS_MODULES
+    """Return whether the `__exit__` of this class is certain not to suppress an exception."""
+    exit_method = next((vars(base)["__exit__"] for base in kind.__mro__ if "__exit__" in vars(base)), None)
+    if isinstance(exit_method, FunctionType):
+        return always_returns_false(exit_method.__code__)
+    return exit_method is not None and kind.__module__ in _HARMLESS_MODULES
 
 
 def _generator_propagates(function: FunctionType, error: BaseException) -> bool:
@@ -447,6 +452,7 @@ def always_returns_false(code: CodeType) -> bool:
             return False
         if instruction.opname == "RETURN_VALUE":
             before = function.code[number - 1]
+            # If a jump leads to the return, as in `return a or None`, the value need not be the preceding constant.
             if before.opname != "LOAD_CONST" or before.argval or instruction.offset in jumped_to:
                 return False
     return True

@@ -31,8 +31,11 @@ _WITHOUT_ERRNO: Final = re.compile(
     r"unexpected pos \d+ vs|pytorchstreamwriter failed writing|iostream error|\d+ requested and \d+ written",
     re.IGNORECASE,
 )
+"""How torch and NumPy report a failed write."""
 _SHARED_MEMORY: Final = re.compile(r"</torch_|shared memory", re.IGNORECASE)
+"""A full /dev/shm gives ENOSPC too, but is not a full disk."""
 _FINDING: Final = "_zrun_failed_write"
+"""The attribute of an exception in which `examine` caches its result."""
 _REMEMBERED_FOLDERS: Final = 16
 _written_folders: dict[str, None] = {}
 """An ordered set, with the most recently used folder last."""
@@ -54,9 +57,10 @@ def remember_folder(folder: Path) -> None:
 
 
 def examine(errors: Sequence[BaseException], target: object = None) -> FailedWrite | None:
-    """Return the write in a chain of exceptions that a lack of space may have failed, if there is one.
+    """Return the failed write in a chain of exceptions, if a lack of space may be its cause.
 
-    `target` is the path that the script was writing, if the caller knows it. The error keeps the answer.
+    `target` is the path that the script was writing, if the caller knows it. The result is cached on the exception,
+    for later calls without a `target`.
     """
     for error in errors:
         if target is None and _FINDING in vars(error):
@@ -120,6 +124,7 @@ def lacks_space(folder: Path, size: int = PROBE_BYTES) -> bool:
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 refused.set()
 
+    # Storage that is away can block the write forever.
     thread = threading.Thread(target=probe, name="zrun-space-probe", daemon=True)
     thread.start()
     thread.join(_PROBE_WITHIN_S)

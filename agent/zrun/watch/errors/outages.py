@@ -98,7 +98,9 @@ class _Facts:
     types: frozenset[str]
     errno: int | None
     status: int | None
+    """The HTTP status."""
     names_file: bool
+    """Whether the error has a file name. A network errno then comes from a network file system."""
     raised_in: str
 
 
@@ -137,15 +139,16 @@ def _judge_chain(chain: list[_Facts]) -> Outage | None:
     if any(_REFUSED_CERTIFICATE in facts.types for facts in chain):
         return None
 
-    answers = [place for place, facts in enumerate(chain) if facts.status is not None]
-    if not answers:
+    answer_indices = [index for index, facts in enumerate(chain) if facts.status is not None]
+    if not answer_indices:
         outages = [_judge(facts) for facts in chain]
+        # If the chain shows several kinds, the order of the enum decides.
         return next((outage for outage in Outage if outage in outages), None)
 
-    if failed_requests.is_unavailable(chain[answers[-1]].status or 0):
+    if failed_requests.is_unavailable(chain[answer_indices[-1]].status or 0):
         return Outage.SERVER
     # The server has refused the request, which s3fs reports as EIO. Only a later try elsewhere can be an outage.
-    return Outage.SERVER if Outage.SERVER in map(_judge, chain[answers[-1] + 1 :]) else None
+    return Outage.SERVER if Outage.SERVER in map(_judge, chain[answer_indices[-1] + 1 :]) else None
 
 
 def _judge(facts: _Facts) -> Outage | None:
@@ -182,10 +185,10 @@ def _read(error: BaseException) -> Iterator[_Facts]:
     message = message_of(error)
     frames = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
     types = _name_types(type(error))
-    number = error.errno if isinstance(error, OSError) else None
+    error_number = error.errno if isinstance(error, OSError) else None
     yield _Facts(
         types,
-        _system_errno(types, number, message),
+        _system_errno(types, error_number, message),
         _status_of(error) or _printed_status(message),
         names_file=isinstance(error, OSError) and error.filename is not None,
         raised_in=frames[-1] if frames else "",
@@ -196,11 +199,12 @@ def _read_printed(failure: remote.RemoteFailure) -> _Facts:
     module, _, name = failure.exception.rpartition(".")
     kind = vars(sys.modules.get(module, builtins)).get(name)
     types = _name_types(kind) if isinstance(kind, type) else frozenset({_name_type(module, name)})
-    number = _PRINTED_ERRNO.match(failure.message)
+    errno_match = _PRINTED_ERRNO.match(failure.message)
     return _Facts(
         types,
-        _system_errno(types, int(number[1]) if number else None, failure.message),
+        _system_errno(types, int(errno_match[1]) if errno_match else None, failure.message),
         _printed_status(failure.message),
+        # An OSError prints its file last, in quotes: [Errno 5] Input/output error: '/data/a'
         names_file=failure.message.endswith("'"),
         raised_in=failure.frames[-1][0] if failure.frames else "",
     )

@@ -54,8 +54,12 @@ LONGEST_TRACEBACK: Final = 64 << 10
 
 _INTERRUPTIONS: Final = 20
 """How often a report is tried, if signal handlers keep interrupting it."""
+
+# The attributes that zrun sets on an exception.
 _RAISED_IN: Final = "_zrun_raised_in"
+"""The result of `record_origin`."""
 _HANDLED: Final = "_zrun_handled"
+"""Set if the script has trained on after the exception."""
 _SERIAL: Final = "_zrun_serial"
 _serials: Final = itertools.count(1)
 
@@ -109,8 +113,8 @@ def where(errors: list[BaseException]) -> str | None:
             frames.append((error.filename, error.lineno or 0))
         if location := user_line(frames):
             return location
-    others = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
-    return _short(others[-1]) if others else None
+    non_zrun_frames = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
+    return _short(non_zrun_frames[-1]) if non_zrun_frames else None
 
 
 def user_line(frames: list[tuple[str, int]]) -> str | None:
@@ -165,8 +169,10 @@ def describe(error: BaseException) -> dict[str, Any]:
     root = errors[0]
     trace = "".join(traceback.format_exception(error))
 
-    worker = _from_worker(root)
-    name, message = (worker.exception, worker.message) if worker else (type_name(root), message_of(root))
+    worker_failure = _from_worker(root)
+    name, message = (
+        (worker_failure.exception, worker_failure.message) if worker_failure else (type_name(root), message_of(root))
+    )
     if isinstance(root, SystemExit) and isinstance(root.code, int):
         message = ""
     if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
@@ -218,6 +224,7 @@ def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, 
     if death not in trace:
         trace += f"\nRuntimeError: {death}\n"
     fields = {"exception": "RuntimeError", "message": death, "traceback": trace, "where": user_line(findings.places)}
+    # These fields describe what the rank was doing, and not the worker. They are reset to None.
     unrelated = ["outage", "step_data", "data", "epoch"]
     if not findings.keeps_batch:
         unrelated.append("batch")
@@ -225,7 +232,7 @@ def _describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, 
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return whether `error` is a fault. Exit code 0, `is_own_exit` and a mere end by the agent are not."""
+    """Return whether `error` is a fault, and not an exit with code 0, a deliberate exit or an end by the agent."""
     return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent) and not is_own_exit(error)
 
 
@@ -251,22 +258,22 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     the root was seen in another step, it is therefore marked as handled, and `chain` ends before it.
     """
     heartbeat = rank.heartbeat
-    reached = heartbeat.step() if heartbeat else None
+    current_step = heartbeat.step() if heartbeat else None
     root = chain(error)[0]
 
     cached: dict[str, Any] | None = getattr(root, _RAISED_IN, None)
-    if cached is not None and cached["reached"] == reached:
+    if cached is not None and cached["reached"] == current_step:
         return cached
     if cached is not None and root is not error and not getattr(root, _HANDLED, False):
         setattr(root, _HANDLED, True)
         return record_origin(rank, error)
 
-    phase, own = rank.phase()
-    place = {
+    phase, custom_phase = rank.phase()
+    origin = {
         "at": time.time(),
-        "phase": own or phase.label,
+        "phase": custom_phase or phase.label,
         **describe_step(rank),
-        "reached": reached,
+        "reached": current_step,
         "batch": heartbeat.batch() if heartbeat else None,
         "collective": heartbeat.collective() if heartbeat else None,
         "device_step": rank.device_steps.finished if rank.device_steps else None,
@@ -275,10 +282,10 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         "epoch": rank.part(StepData).epoch_place(),
     }
     try:
-        setattr(root, _RAISED_IN, place)
+        setattr(root, _RAISED_IN, origin)
     except Exception:  # noqa: S110 - a user's exception class may reject attributes
         pass
-    return place
+    return origin
 
 
 def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
@@ -298,12 +305,13 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
 def send_finished(rank: RankContext, status: int) -> None:
     """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
     rank.over = True
-    done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
-    if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
-        rank.heartbeat.begin_step(done, None)  # the step announced as next never started
+    completed_steps = rank.heartbeat.completed() if rank.heartbeat is not None else 0
+    if rank.heartbeat is not None and completed_steps and not rank.has_flag(Flag.USES_SESSION):
+        rank.heartbeat.begin_step(completed_steps, None)  # the step announced as next never started
     rank.enter_phase(Phase.DONE)
     rank.raise_flag(Flag.FINISHED)
-    if status and rank.reported_error:  # a parser's handler may have been seen at work
+    # Withdraw a preliminary report. The watcher may have seen the exception that an argument parser was handling.
+    if status and rank.reported_error:
         rank.note(RankEventKind.HANDLED)
     rank.note(RankEventKind.FINISHED, exit_code=status)
 
@@ -318,9 +326,9 @@ def investigate(rank: RankContext, error: BaseException) -> None:
 
 def retry_if_interrupted(callback: Callable[[], None]) -> None:
     """Run the reporting callback, and retry if a signal handler raises."""
-    for turn in range(_INTERRUPTIONS):
+    for earlier_tries in range(_INTERRUPTIONS):
         with contextlib.suppress(Exception):
-            if turn:  # cancel the script's timer, whose handler may keep raising
+            if earlier_tries:  # cancel the script's timer, whose handler may keep raising
                 signal.setitimer(signal.ITIMER_REAL, 0)
             callback()
             return
@@ -334,6 +342,7 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
     rank.over = True
     retry_if_interrupted(lambda: investigate(rank, error))  # on this thread, to which the dataset may be bound
 
+    # The lock is never released, so only the first call of `write_once` writes.
     begun = threading.Lock()
     done = threading.Event()
 

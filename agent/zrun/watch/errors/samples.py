@@ -23,11 +23,13 @@ from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.patches import Patches
 from zrun.watch.errors import outages
 
+# The marks, which are the names of attributes.
 _SAMPLE: Final = "_zrun_sample"
 _BATCH: Final = "_zrun_batch"
 _POSTPONED: Final = "_zrun_postponed"
 _READ: Final = "_zrun_failed_read"
 _UNHOOKED: Final = "_zrun_from_unhooked_worker"
+
 _LONGEST: Final = 100
 _investigating: Final = threading.RLock()
 """The watcher thread may be investigating when the main thread comes to its final report."""
@@ -139,9 +141,11 @@ def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
 
     A dataset's own `__getitems__` reads the batch as a whole, so it gets the plain list.
     """
+    # `auto_collation` is false for `batch_size=None`. `indices` is then a single index.
     batched = getattr(fetcher, "auto_collation", True)
-    reader = getattr(getattr(fetcher, "dataset", None), "__getitems__", None) if batched else None
-    one_by_one = reader is None or getattr(reader, "__qualname__", "") == "Subset.__getitems__"
+    batch_reader = getattr(getattr(fetcher, "dataset", None), "__getitems__", None) if batched else None
+    # Subset has a `__getitems__`, but it loops over the indices.
+    one_by_one = batch_reader is None or getattr(batch_reader, "__qualname__", "") == "Subset.__getitems__"
     if batched and one_by_one and type(indices) is list:
         indices = _Indices(indices)
 
@@ -186,6 +190,7 @@ def _reraise(original: Callable[..., None], wrapper: Any) -> None:
         vars(error)[_SAMPLE] = vars(wrapper).get(_SAMPLE)
         vars(error)[_BATCH] = vars(wrapper).get(_BATCH)
         vars(error)[outages.FOUND_IN_WORKER] = vars(wrapper).get(outages.FOUND_IN_WORKER)
+        # `_wrap` always sets this attribute, so a worker whose wrapper lacks it does not have zrun's hooks.
         vars(error)[_UNHOOKED] = _SAMPLE not in vars(wrapper)
         raise
 

@@ -29,6 +29,7 @@ FOR_CONTROL: Final = (StopIteration, StopAsyncIteration, GeneratorExit)
 """The exceptions that steer iterators and generators, and are no errors."""
 _ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_ITERABLE_COROUTINE
 _MANAGER_EXIT: Final = contextlib._GeneratorContextManager.__exit__.__code__  # noqa: SLF001 - identifies its frame
+"""The code of the `__exit__` of every `@contextmanager`, which throws the exception into the generator."""
 
 
 def in_flight(thread: int) -> BaseException | None:
@@ -107,8 +108,14 @@ def _analyze_handler(frame: FrameType, called: FrameType | None, error: BaseExce
     """Analyze the frame whose handler is running."""
     if frame.f_code is _MANAGER_EXIT:
         return Propagation.MAY_NOT
-    exit_ = called.f_code if called is not None and called.f_code.co_name == "__exit__" else None
-    if exit_ is not None and exit_ is not _MANAGER_EXIT and _in_exit(frame) and always_returns_false(exit_):
+    # If a `with` statement is running an `__exit__` that cannot suppress the exception, go on from its return.
+    exit_method = called.f_code if called is not None and called.f_code.co_name == "__exit__" else None
+    if (
+        exit_method is not None
+        and exit_method is not _MANAGER_EXIT
+        and _in_exit(frame)
+        and always_returns_false(exit_method)
+    ):
         return _analysis(frame, error).after_exit_at(frame.f_lasti, Propagation.ITSELF)
     return _analysis(frame, error).handled_at(frame.f_lasti, Propagation.ITSELF)
 

@@ -71,25 +71,26 @@ class Watcher:
 
     def _run(self) -> None:
         rank = self._rank
-        wait = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
-        dump = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
-        look = Guard("exception watcher", rank.warn).wrap(self._check_exception)
+        wait_for_signals = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
+        dump_stacks = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
+        check_exception = Guard("exception watcher", rank.warn).wrap(self._check_exception)
 
         while not self._stopping:
-            signals = wait()
+            signals = wait_for_signals()
             if signals is None:  # the guard has disabled the wait after an error
                 time.sleep(self._wait_s)
             rank.beat()
-            dump(signals or b"")
+            dump_stacks(signals or b"")
             with contextlib.suppress(ResumeRiskError):  # already reported: the coordinator ends the job
                 rank.poll(at_boundary=False)
-            look()
+            check_exception()
 
     def _dump_stacks(self, signals: bytes) -> None:
         if self._stacks is not None:
             self._stacks.look(signals)
 
     def _wait_for_signals(self) -> bytes:
+        """Sleep until the next poll or a signal. Return the numbers of the signals that have arrived, one per byte."""
         select.select([self._signal_pipe.pipe], [], [], self._wait_s)
         return self._signal_pipe.look()
 
@@ -106,12 +107,14 @@ class Watcher:
         has_changed = serial != self._last_serial
         self._last_serial = serial
         self._wait_s = _AGAIN_S if has_changed and serial else _EVERY_S
+        # Act only on what two polls in a row have seen, be it an exception or its absence.
         if has_changed:
             return
 
         if error is not None:
             self._report_exception(error)
         elif self._rank.reported_error and not self._rank.over:
+            # The exception that was reported is gone, so its report is withdrawn.
             self._rank.reported_error = self._fatal_serial = self._caught_serial = 0
             self._rank.note(RankEventKind.HANDLED)
 

@@ -23,10 +23,12 @@ from zrun.core.host.syscalls import prefer_huge_pages
 
 _HOST_TYPES: Final = ("cpu", "meta")
 _REGISTER_PORTABLE: Final = 1
+"""cudaHostRegisterPortable: the memory counts as pinned in every CUDA context."""
 _CAPTURE_MODE_RELAXED: Final = 2
+"""CU_STREAM_CAPTURE_MODE_RELAXED: the thread may call CUDA while another one captures a graph."""
 _MADV_WIPEONFORK: Final = 18
 PIECE_BYTES: Final = 1 << 30
-"""Memory is pinned in pieces that end at the multiples of this address.
+"""Memory is pinned in pieces, which end at the addresses that are multiples of this size.
 
 Pinning holds a driver lock that stops CUDA and NVML on the whole node, and Linux 6.11 to 6.13 refuse 2 GiB at once.
 """
@@ -163,15 +165,17 @@ class HostBuffer:
         self.data = data
         self._pinned: list[torch.Tensor] = []
         self._unpinned: deque[torch.Tensor] = deque()
-        cuda = next((device for device in devices if device.type == "cuda"), None)
-        if cuda is None or not data.numel() or not is_on("pinning"):
+        cuda_device = next((device for device in devices if device.type == "cuda"), None)
+        if cuda_device is None or not data.numel() or not is_on("pinning"):
             return
 
         self._unpinned.extend(data[start:end] for start, end in pairwise(_piece_bounds(data)))
-        weakref.finalize(self, _unregister, self._pinned, cuda, os.getpid()).atexit = False
+        # Unpin when this object is freed, but not at the interpreter's exit.
+        weakref.finalize(self, _unregister, self._pinned, cuda_device, os.getpid()).atexit = False
         if not pin_later:
+            # The thread keeps a refusal away from the script's own CUDA calls; see `pin_piece`.
             with ThreadPoolExecutor(1, "zrun-pin") as pool:
-                pool.submit(self._pin_all, cuda).result()
+                pool.submit(self._pin_all, cuda_device).result()
 
     @property
     def can_pin(self) -> bool:
@@ -188,11 +192,12 @@ class HostBuffer:
         error = int(cuda.cudart().cudaHostRegister(piece.data_ptr(), piece.nbytes, _REGISTER_PORTABLE))
         if error:
             self._unpinned.clear()
-            pinned = piece.data_ptr() - self.data.data_ptr()
+            pinned_bytes = piece.data_ptr() - self.data.data_ptr()
             warn_once(
                 "pinning",
-                f"CUDA pinned only {pinned >> 20} of {self.data.nbytes >> 20} MiB of host memory (error {error}), so "
-                "snapshots and checkpoints interrupt training for longer; check the free memory and `ulimit -l`",
+                f"CUDA pinned only {pinned_bytes >> 20} of {self.data.nbytes >> 20} MiB of host memory "
+                f"(error {error}), so snapshots and checkpoints interrupt training for longer; "
+                "check the free memory and `ulimit -l`",
             )
         else:
             self._pinned.append(piece)

@@ -26,6 +26,7 @@ _UNREADABLE: Final = b"?"
 def is_array(value: Any) -> bool:
     """Whether `value` is a NumPy array of numbers. NumPy is not imported."""
     kind = type(value)
+    # The kinds are bool, signed and unsigned integer, float and complex.
     return kind.__name__ == "ndarray" and kind.__module__ == "numpy" and value.dtype.kind in "biufc"
 
 
@@ -62,6 +63,7 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     tensor = tensor.detach()
     if tensor.is_contiguous():
         return tensor.view(-1)[:: tensor.numel() // _SAMPLED_ELEMENTS | 1]  # an odd stride visits different columns
+    # It cannot be flattened without a copy, so each axis is sampled: 16 by 16 elements of a matrix.
     per_axis = max(1, int(_SAMPLED_ELEMENTS ** (1 / tensor.dim())))
     strides = [-(-length // per_axis) for length in tensor.shape]
     return tensor[tuple(slice(stride // 2, None, stride) for stride in strides)]
@@ -87,7 +89,10 @@ def leaves(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
 
 
 def sampled_digest(value: Any, total: int = 0) -> int:
-    """Checksum of a fixed-size sample of `value`, equal across processes. Never reads device memory."""
+    """Return the checksum of a fixed-size sample of `value`, which is equal across processes.
+
+    `total` is an earlier checksum to continue. Device memory is never read.
+    """
     for leaf in islice(leaves(value), _SAMPLED_LEAVES):
         total = crc32(_sampled_bytes(leaf), total)
     return total

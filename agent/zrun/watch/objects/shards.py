@@ -62,13 +62,17 @@ class Shard:
 
 
 def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
-    """The shard this rank holds of a tensor; the whole of it unless it is a DTensor. See also `inner_tensors`."""
+    """Return this rank's shard of a tensor, which is all of it unless it is a DTensor.
+
+    `copies` applies only to a plain tensor. A DTensor's replication follows from its mesh.
+    """
     if not is_sharded(tensor):
         plain = tensor.detach()
         return Shard(name, tuple(plain.shape), (0,) * plain.dim(), plain, copies)
 
     shape, offsets, copies = _placement_of(name, tensor)
     local = tensor._local_tensor.detach()  # noqa: SLF001 - to_local() is an autograd operation
+    # The local shard may be a wrapper subclass. That works only if it has one inner tensor, of the same shape.
     if type(local) is not torch.Tensor:
         inner, *more = inner_tensors(name, local).values()
         if more or inner.shape != local.shape:
@@ -89,15 +93,16 @@ def _placement_of(name: str, tensor: Any) -> _Placement:
     spec = tensor._spec  # noqa: SLF001 - no public name
     key = id(spec)
     layout = (tensor.shape, spec.placements, id(spec.mesh))
-    known = _known_placements.get(key)
-    if known is None or known[0] != layout:
+    cached = _known_placements.get(key)
+    if cached is None or cached[0] != layout:
         if any(placement.is_partial() for placement in tensor.placements):
             raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
         mesh_shape = tuple(tensor.device_mesh.shape)
         shard_placement = tuple(tensor.shape), _offsets(name, tensor, mesh_shape), _copies(math.prod(mesh_shape))
-        forget = partial(_known_placements.pop, key)  # gets the reference as its default
-        known = _known_placements[key] = layout, shard_placement, weakref.ref(spec, forget)
-    return known[1]
+        # The weak reference calls this with itself as the argument, which `pop` takes as its default.
+        forget = partial(_known_placements.pop, key)
+        cached = _known_placements[key] = layout, shard_placement, weakref.ref(spec, forget)
+    return cached[1]
 
 
 def is_wrapper(tensor: torch.Tensor) -> TypeGuard[Any]:
@@ -161,18 +166,21 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
     Take 8 rows on a mesh (dp=2, tp=2). The rank at dp=1, tp=0 gets rows 0 to 3 from tensor parallelism, and of those
     rows 2 and 3 from FSDP. torch marks FSDP's placement as *strided*, with a `split_factor` above 1.
     """
-    begin = [0] * tensor.dim()
+    offsets = [0] * tensor.dim()
     size = [int(length) for length in tensor.shape]
-    cuts = [(mesh_dim, placement) for mesh_dim, placement in enumerate(tensor.placements) if hasattr(placement, "dim")]
-    strided = [cut for cut in cuts if getattr(cut[1], "split_factor", 1) > 1]
+    splits = [
+        (mesh_dim, placement) for mesh_dim, placement in enumerate(tensor.placements) if hasattr(placement, "dim")
+    ]
+    strided = [split for split in splits if getattr(split[1], "split_factor", 1) > 1]
 
-    for mesh_dim, placement in [cut for cut in cuts if cut not in strided] + strided[::-1]:
+    # Repeat the splits in the order in which they were made: the ordinary ones, and then the strided ones.
+    for mesh_dim, placement in [split for split in splits if split not in strided] + strided[::-1]:
         axis = placement.dim
         pieces = tensor.device_mesh.size(mesh_dim)
-        place = tensor.device_mesh.get_local_rank(mesh_dim)
+        piece_index = tensor.device_mesh.get_local_rank(mesh_dim)
         piece_size = -(-size[axis] // pieces)
-        first = min(place * piece_size, size[axis])
-        begin[axis] += first
+        first = min(piece_index * piece_size, size[axis])
+        offsets[axis] += first
         size[axis] = min(piece_size, size[axis] - first)
 
     local = tuple(int(length) for length in tensor.to_local().shape)
@@ -180,4 +188,4 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
         raise CheckpointError(
             f"{name} is sharded {tensor.placements} into {local}, expected {tuple(size)}; not supported"
         )
-    return tuple(begin)
+    return tuple(offsets)

@@ -20,6 +20,7 @@ from types import ModuleType
 
 from zrun.core.shadows import find_shadows
 
+# This avoids importing `typing`. Type checkers recognize the name.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -61,8 +62,8 @@ def _is_installed(path: str, package: str) -> bool:
     if path.startswith(_STANDARD_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path:
         return True
     # Older releases of torch write a module to a new temporary folder in each process.
-    generated = _attributes("torch.distributed.nn.jit.instantiator").get("INSTANTIATED_TEMPLATE_DIR_PATH")
-    if generated and path.startswith(f"{generated}/"):
+    generated_dir = _attributes("torch.distributed.nn.jit.instantiator").get("INSTANTIATED_TEMPLATE_DIR_PATH")
+    if generated_dir and path.startswith(f"{generated_dir}/"):
         return True
     roots = (entry.rstrip("/") for entry in sys.path if isinstance(entry, str))
     return any(path.startswith(f"{root}/{package}") and package in _installed_in(root) for root in roots)
@@ -76,6 +77,7 @@ def _installed_in(root: str) -> frozenset[str]:
         for entry in os.listdir(root):  # noqa: PTH208 - pathlib is not loaded yet
             if entry.endswith(".dist-info"):
                 with contextlib.suppress(OSError), open(f"{root}/{entry}/RECORD", errors="replace") as files:  # noqa: PTH123
+                    # A line of RECORD begins with a path, such as `yaml/loader.py` or `six.py`.
                     names.update(line.partition("/")[0].partition(".")[0] for line in files)
     return frozenset(names)
 
@@ -130,6 +132,7 @@ def avoid_users_modules() -> None:
     for folder in sys.path[: _library_index()]:
         if not isinstance(folder, str) or folder in shadowing_dirs:
             continue
+        # A name for which the standard module is loaded already needs no protection.
         names = {name for name in find_shadows(folder) if not (file_of(name) or "").startswith(_STANDARD_LIBRARY)}
         if names:
             shadowed.update(names)
@@ -151,26 +154,28 @@ def _remove_shadowed() -> dict[str, ModuleType]:
 
 def _import_standard(name: str) -> None:
     """Import a standard module, and those that it needs, while the user's files are hidden."""
-    path = sys.path[:]
-    users = _remove_shadowed()
+    original_path = sys.path[:]
+    user_modules = _remove_shadowed()
     sys.modules.update(_standard)
-    sys.path[:] = path[_library_index() :]
+    sys.path[:] = original_path[_library_index() :]
     try:
         importlib.import_module(name)
     finally:
-        sys.path[:] = path
+        sys.path[:] = original_path
         _standard.update(_remove_shadowed())
-        sys.modules.update(users)
+        sys.modules.update(user_modules)
 
 
 def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
     """Stand in for `__import__` in zrun's modules, and return the standard module for a shadowed name."""
+    # A relative import, which has a level, never names a standard module.
     package = "" if level else name.partition(".")[0]
     loaded = _standard if package in shadowed else sys.modules
     if package in sys.stdlib_module_names and name not in loaded:
         _import_standard(name)
     if package not in shadowed:
         return builtins.__import__(name, scope, local, names, level)
+    # As with `__import__`, `from a.b import c` gets a.b, and `import a.b` gets a.
     return _standard[name if names else package]
 
 

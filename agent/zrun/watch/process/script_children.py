@@ -43,6 +43,7 @@ _WAITS: Final = {
     ("subprocess", "wait"),
     ("subprocess", "communicate"),
 }
+"""The (module, function) of each call in which a script waits for a child."""
 _WARNING: Final = (
     "the script runs torch in child processes, so only crashes are watched while they run: steps and hangs are not. "
     "To have them watched, make the script run its training function in each rank, with RANK and WORLD_SIZE from the "
@@ -96,6 +97,7 @@ class ScriptChildren:
 
     def poll(self, at_boundary: bool) -> None:
         newest = next(iter(workers[-1:]), None)
+        # This runs only on the watcher thread: once per interval, and at once if a new worker has been registered.
         if at_boundary or (time.monotonic() < self._next_look and newest is self._newest_worker):
             return
 
@@ -110,6 +112,7 @@ class ScriptChildren:
                 self._found_at = time.monotonic()
             self._warn_if_unwatched()
         elif earlier_trainers:
+            # The children have ended. Their time must not count as a stall when hang detection resumes.
             self._rank.progressed()
             self._rank.lower_flag(Flag.REPLACED)
 
@@ -120,6 +123,7 @@ class ScriptChildren:
         # The variable names the file with which a child can become a rank. Only a job's single rank offers one.
         may_join = bool(env.get(env.INVITATION))
         if may_join:
+            # Children may still join a group until they have taken a step, or until JOIN_S has passed.
             is_due = self._have_stepped() or time.monotonic() >= self._found_at + JOIN_S
             if not is_due or has_spawned_group():
                 return
@@ -143,6 +147,7 @@ class ScriptChildren:
             return []
         known = [proc for proc in self._trainers if procfs.is_alive(proc)]
         registered = [worker.proc for worker in living_workers() if worker.by_torch or self._have_stepped()]
+        # The search in /proc is the most expensive source, so it comes last.
         return known or registered or _training_children()
 
 
@@ -218,6 +223,7 @@ def _main_thread_frames() -> list[FrameType]:
 
 def _training_children() -> list[Proc]:
     """Return the topmost descendants that have a process group, or use torch while the script waits."""
+    # This is a cheap test for whether the process has any children.
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # reaps nothing
     except ChildProcessError:
@@ -230,6 +236,7 @@ def _training_children() -> list[Proc]:
 
 
 def _topmost(parent: int, trains: Callable[[int], bool]) -> Iterator[Proc]:
+    """Yield the descendants of `parent` for which `trains` holds, but none below such a process."""
     for pid in procfs.children(parent):
         if pid in added_ranks:
             continue

@@ -34,7 +34,7 @@ from zrun.watch.steps.training import StepSource, training_of
 
 _SCALED: Final = f"scaled_{BACKWARD_LOSS}"
 _WRITE_AFTER_S: Final = 0.5
-"""A rank that is killed loses the values of this long."""
+"""How long values may wait before they are written. A rank that is killed loses those that are waiting."""
 _MAX_SCALED: Final = 16
 """The number of losses that a script may scale before it calls `backward()` on the first."""
 
@@ -76,8 +76,12 @@ class BackwardLoss:
         self._open_at: int | None = None
         """The value of `_steps.calls` when the current sum began. None if every queued scalar has its end mark."""
         self._update_began_at: int | None = None
-        """Its value when `optimizer.step()` was last entered. While both are equal, a backward pass is a closure's."""
+        """The value of `_steps.calls` when `optimizer.step()` was last entered.
 
+        While the count still has this value, that call has not returned, so a backward pass comes from its closure.
+        """
+
+        # These belong to `_deliver`, which may run several steps behind the script.
         self._sum = 0.0
         self._sum_is_scaled = False
         self._recorded_step = 0
@@ -96,6 +100,7 @@ class BackwardLoss:
     def scale(self, original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Wrap a method that returns a loss times the loss scale."""
         scaled = original(scaler, *args, **kwargs)
+        # The loss is the first argument, by position or by keyword.
         self._guarded(self._remember_unscaled, scaled, next(iter((*args, *kwargs.values())), None))
         return scaled
 
@@ -137,6 +142,7 @@ class BackwardLoss:
         if self._training.source is not StepSource.OPTIMIZERS:  # the other sources report the loss themselves
             return result
         if of_engine:
+            # The engine's result has no loss scale, so it is registered as its own unscaled value.
             self._guarded(self._remember_unscaled, result, result)
             self._guarded(self._add, result)
         else:
@@ -174,6 +180,7 @@ class BackwardLoss:
 
         self.passes += 1
         if not self._training.step:
+            # Many backward passes without a step suggest an optimizer that zrun cannot see.
             missing_optimizer.check(self._rank, self.passes)
 
         if self._open_at is not None:
@@ -189,6 +196,7 @@ class BackwardLoss:
             if _is_loss(root):
                 scalars = self._describe(root)
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
+                # The step is given as 0, because only the end mark carries it.
                 self._reports.submit(0, scalars)
                 self._open_at = calls
 
@@ -203,6 +211,7 @@ class BackwardLoss:
         return bool(self._scalers) and bool(self.used_scalers())
 
     def used_scalers(self) -> list[Any]:
+        # A GradScaler creates `_scale` when it first scales a loss.
         return [scaler for scaler in self._scalers if getattr(scaler, "_scale", None) is not None]
 
     def _end_later_update(self) -> None:
@@ -256,6 +265,7 @@ def _is_loss(value: object) -> bool:
 
 
 _installed: list[BackwardLoss] = []
+"""Holds the rank's BackwardLoss, once the feature is installed."""
 
 
 def latest_loss() -> torch.Tensor | None:

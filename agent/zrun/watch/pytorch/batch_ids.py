@@ -42,9 +42,9 @@ from zrun.watch.steps.training import training_of
 
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
-"""A script that reads more batches in a row skips them."""
+"""The most micro-batches in one batch. A script that reads more without computing is taken to be skipping them."""
 _CALLER_DEPTH: Final = 32
-"""A captured loop reads its skipped batches from deep inside zrun."""
+"""How many frames are searched for the caller of a read. A captured loop reads from deep inside zrun."""
 _LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
 _PASSING_ON: Final = (
     "zrun.",
@@ -83,7 +83,10 @@ class ReadAhead:
         self._computed: object = None
 
     def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
-        """Count a read, also the one that finds the end. Return the batches that it gives to the script."""
+        """Count a read, and return the batches that it gives to the script.
+
+        `batch` is None for the read that finds the end. `computed` is a value that changes with each computation.
+        """
         if self.dropped:
             self.dropped -= 1
             return []
@@ -94,14 +97,16 @@ class ReadAhead:
                 self._computed = computed
                 self._bursts.append(0)
             self._bursts[-1] += 1
-            first, *later = self._bursts
-            if first > _MAX_AHEAD + 1 or (later and (first == 1 or later[0] > 1)):
+            first_burst, *later_bursts = self._bursts
+            # No prefetcher: the first burst is too long or is a single read, or the second burst has several reads.
+            if first_burst > _MAX_AHEAD + 1 or (later_bursts and (first_burst == 1 or later_bursts[0] > 1)):
                 self.ahead = 0
-            elif len(later) > 1:
-                self.ahead = first - 1
+            elif len(later_bursts) > 1:
+                # A third burst has begun, so the second was a single read.
+                self.ahead = first_burst - 1
             else:
                 # Still undecided, so name every batch that the script may have received.
-                count = first if later else 1
+                count = first_burst if later_bursts else 1
                 return [candidate for candidate in list(self._recent)[-count:] if candidate is not None]
 
         handed_out = self._recent[-1 - self.ahead] if len(self._recent) > self.ahead else None
@@ -136,7 +141,7 @@ class ReceivedBatches:
             self.for_all_ranks = None
 
     def name_pass(self, dataset: Any) -> str:
-        """Return the name of a new pass in the record of batches."""
+        """Return the name of a new pass in the record of batches: "[its number,dataset size,world size]"."""
         self._passes += 1
         size = 0
         if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
@@ -177,6 +182,7 @@ class ReceivedBatches:
     def _use(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
         """Add a micro-batch to the current batch, and record it."""
         rank = self._rank
+        # A single batch keeps its own id. Each further micro-batch is hashed together with the id so far.
         parts = () if self._used is None else (str(self._used), batch.name)
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
         self._parts += 1
@@ -223,6 +229,7 @@ class BatchNamer:
         return indices
 
     def _wait_for(self, iterator: Any, indices: Any) -> None:
+        """Name the batch with these indices, keep it as `_reading`, record its samples, and show it."""
         batch = name_indexed_batch(iterator._dataset, indices)  # noqa: SLF001
         self._indices = indices
         self._reading = batch
@@ -271,15 +278,15 @@ class BatchNamer:
                 return
             record.parts[ReadAhead] = ReadAhead(received.name_pass(iterator._dataset))  # noqa: SLF001
 
-        reader = record.parts[ReadAhead]
+        read_ahead = record.parts[ReadAhead]
         training = not (record.is_evaluation or self._rank.rereading)
-        if reader.ahead is None:
-            _learn_from_caller(reader)
-        if not training and reader.ahead is None:
-            reader.ahead = 0  # an evaluation's computations cannot be seen
+        if read_ahead.ahead is None:
+            _learn_from_caller(read_ahead)
+        if not training and read_ahead.ahead is None:
+            read_ahead.ahead = 0  # an evaluation's computations cannot be seen
 
-        handed_out = reader.received(self._reading, received.computed())
-        received.add(handed_out, reader.name, training=training, ends_pass=ends_pass)
+        handed_out = read_ahead.received(self._reading, received.computed())
+        received.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)
         if ends_pass and training:
             for listener in self._training.epoch_listeners:
                 listener()
@@ -302,9 +309,12 @@ def _learn_from_caller(reader: ReadAhead) -> None:
     elif caller == ("accelerate.data_loader", "__iter__"):
         reader.ahead = 1
         reader.dropped = getattr(frame.f_locals.get("self"), "skip_batches", 0)
-    elif caller == ("accelerate.data_loader", "_fetch_batches"):  # without dispatched_batches.py, none is named
+    elif caller == ("accelerate.data_loader", "_fetch_batches"):
+        # Rank 0 reads for all ranks, and the hooks of dispatched_batches.py are not following it. This value is
+        # beyond the batches that ReadAhead remembers, so that none is named.
         reader.ahead = _MAX_AHEAD + 1
     elif module in _FETCHERS and hasattr(fetcher := frame.f_locals["self"], "prefetch_batches"):
+        # Lightning prefetches only from a loader without a length.
         reader.ahead = fetcher.prefetch_batches if fetcher.length is None else 0
 
 

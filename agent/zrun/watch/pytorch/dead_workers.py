@@ -57,6 +57,7 @@ class _Worker:
     @property
     def has_crashed(self) -> bool:
         code = self.process.exitcode or 0
+        # multiprocessing reports a death by a signal as the negative number of that signal.
         return code > 0 or -code in _CRASHES
 
 
@@ -75,7 +76,7 @@ class DeadWorkers:
 
     def __init__(self, rank: RankContext) -> None:
         self.prepare_description: Callable[[Any, PassRecord], DescribeRead | None] | None = None
-        """Set if bad samples are replaced."""
+        """Given an iterator and its pass, returns a DescribeRead. It is set only if the job replaces bad samples."""
         self._rank = rank
         self._passes: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
         folder = spool_folder()
@@ -83,6 +84,7 @@ class DeadWorkers:
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
         """Remember the iterator at the first request of a pass, if it has workers."""
+        # `record.parts` has each listener's own state for the pass. Here it only marks the pass as seen.
         if DeadWorkers not in record.parts:
             record.parts[DeadWorkers] = True
             if iterator._num_workers:
@@ -92,6 +94,7 @@ class DeadWorkers:
         """In a worker: put faulthandler in front of the handlers that torch installs, which still run afterwards."""
         if self._stacks is not None:
             faulthandler.disable()
+            # torch installs its handlers at this point.
             yield
             self._write_stack_at_crash()
 
@@ -120,13 +123,13 @@ class DeadWorkers:
             describe_read = self.prepare_description(iterator, record)
 
         workers = []
-        for number, process in enumerate(iterator._workers):
+        for worker_id, process in enumerate(iterator._workers):
             # torch's entry is (worker,) while a batch is outstanding, and (worker, data) once it has arrived.
-            undelivered = [task for task, entry in list(iterator._task_info.items()) if entry == (number,)]
+            undelivered = [task for task, entry in list(iterator._task_info.items()) if entry == (worker_id,)]
             info = _utils.worker.WorkerInfo(
-                id=number,
+                id=worker_id,
                 num_workers=iterator._num_workers,
-                seed=iterator._base_seed + number,
+                seed=iterator._base_seed + worker_id,
                 dataset=iterator._dataset,
             )
             worker = _Worker(
@@ -156,7 +159,8 @@ class DeadWorkers:
         if not indices or samples.sample_of(error) is not None or (index := self._search(worker, indices)) is None:
             return
 
-        # Of several workers that have crashed, another may have written the earlier stack.
+        # The search has crashed too, and has written a stack that is certain to be of this sample. The earlier stack
+        # may have been that of another crashed worker.
         worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
         samples.mark(error, index)
         if worker.describe_read is not None:
@@ -185,6 +189,7 @@ class DeadWorkers:
     def _read_again(self, worker: _Worker, indices: list[int], begun: mmap.mmap) -> NoReturn:
         """In the new process: set a byte of `begun` before each sample."""
         try:
+            # Keep this process's signals from the rank, end it if it hangs, and let its crash leave no core file.
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(_SEARCH_TIMEOUT_S)
@@ -196,6 +201,7 @@ class DeadWorkers:
             if worker.init_fn is not None:
                 worker.init_fn(worker.info.id)
 
+            # The last argument is `drop_last`.
             fetcher = _utils.fetch._MapDatasetFetcher(worker.info.dataset, worker.is_batched, worker.collate_fn, False)
             for position, index in enumerate(indices):
                 begun[position] = 1

@@ -26,6 +26,7 @@ from zrun.watch.pytorch.batch_names import NamedBatch
 from zrun.watch.rank.context import RankContext
 
 _NAMES: Final = "_zrun_batches"
+"""The attribute of Accelerate's description that carries the (name, samples, stream position) of each batch."""
 
 
 @dataclass(slots=True)
@@ -52,6 +53,7 @@ class DispatchNamer:
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Wrap the dispatcher's `__iter__`. `_advancing` tells `fetch` which pass it is being called for."""
         batches = original(loader)
+        # `names_batches` means that a Session gives the batches their ids.
         if self._rank.names_batches or not self._observers.training.in_training_thread():
             yield from batches
             return
@@ -61,14 +63,17 @@ class DispatchNamer:
         for count, batch in enumerate(batches):
             self._observers.call_guarded(self._hand_out, loader, current, count)
             yield batch
+            # The script may have read from another dispatcher meanwhile, as for an evaluation.
             self._advancing = current
 
     def _hand_out(self, loader: Any, current: _Pass, count: int) -> None:
+        """Show and record this rank's share of the round that the script receives now, after `count` earlier ones."""
         if not self._observers.training.in_training_thread():
             return
         if not current.name:
             current.name = self._received.name_pass(loader.dataset)
 
+        # After a resume, the dispatcher fetches its first `skip_batches` rounds without yielding them.
         share = current.shares.get(loader.skip_batches + count, [])
         is_evaluation = not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
         self._received.add(share, current.name, training=not (is_evaluation or self._rank.rereading))

@@ -63,10 +63,12 @@ class FailedBatch:
 
     def _failing(self, requests: list[list[int]], error: BaseException) -> list[list[int]]:
         """Return the requests that raise like `error`. Any other exception ends the search."""
-        order: dict[str, Any] = {"batch_sampler": OwnRequests(requests)}
+        # OwnRequests is a list by which the hooks recognize these reads as those of zrun, and ignore them.
+        sampler_options: dict[str, Any] = {"batch_sampler": OwnRequests(requests)}
         if not self.is_batched:
-            order = {"sampler": OwnRequests(index for (index,) in requests), "batch_size": None}
-        options = order | self.worker_options
+            sampler_options = {"sampler": OwnRequests(index for (index,) in requests), "batch_size": None}
+        options = sampler_options | self.worker_options
+        # With a generator of its own, the loader draws no seed from the script's.
         iterator = iter(DataLoader(self.dataset, collate_fn=self.collate_fn, generator=torch.Generator(), **options))
 
         failing = []
@@ -89,11 +91,13 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
         return
 
     indices = samples.batch_of(error)
-    options = {}
-    if samples.is_from_unhooked_worker(error):  # a worker that is not forked takes too long to start
+    worker_options = {}
+    if samples.is_from_unhooked_worker(error):
+        # A worker that was not forked has not marked its batch. Starting another one would take too long, so the rank
+        # reads the samples itself.
         indices = samples.as_numbers(record.indices)
     elif iterator._num_workers:  # the dataset may work only after `worker_init_fn`
-        options = {
+        worker_options = {
             "num_workers": 1,
             "multiprocessing_context": "fork",
             "worker_init_fn": iterator._worker_init_fn,
@@ -101,12 +105,13 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
         }
 
     if indices:
-        failed = FailedBatch(indices, iterator._dataset, iterator._collate_fn, iterator._auto_collation, options)
+        failed = FailedBatch(indices, iterator._dataset, iterator._collate_fn, iterator._auto_collation, worker_options)
         samples.postpone(error, failed.search)
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     samples.install(patches)
+    # A job that is only observed must not have its samples read again.
     if rank.settings.observe:
         return
 

@@ -94,6 +94,8 @@ class LoaderRoles:
         self._trained: dict[str, _Trained] = {}
         self._round: dict[weakref.ref[Any], PassEvidence | None] = {}
         """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
+
+        # Earlier values of three counters. A change shows training, a forward pass or `model.eval()` since then.
         self._work_before_round = 0
         self._nodes_at_last_read = 0
         self._evaluations_at_last_read = 0
@@ -103,6 +105,7 @@ class LoaderRoles:
         self._remember(innermost(loader.dataset))
 
     def begin_pass(self, batches: Any) -> PassEvidence:
+        """Return the empty evidence for a new pass of the loader's iterator `batches`."""
         dataset = innermost(batches._dataset)
         parts = [type(dataset).__name__, _length(dataset)]
         if _shuffles(batches._index_sampler):
@@ -139,6 +142,7 @@ class LoaderRoles:
         self._work_before_round = work
         passes = list(self._round.values())
         self._round.clear()
+        # The usual step: the round's only pass is already known to be trained on.
         if len(passes) == 1 and passes[0] is not None and passes[0].is_trained_on:
             return
 
@@ -171,6 +175,7 @@ class LoaderRoles:
             current.reads += 1
         if not record.in_training_thread or record.is_evaluation:
             return
+        # An iterator that is freed leaves the round, as after a peek with `next(iter(loader))`.
         self._round[weakref.ref(batches, self._leave_round)] = current
         self._nodes_at_last_read = _autograd_nodes()
         self._evaluations_at_last_read = self._steps.evaluations
@@ -198,6 +203,7 @@ class LoaderRoles:
             return LoaderRole.EVALUATION
         if trained is None:
             return LoaderRole.UNKNOWN
+        # This dataset has been trained on. If that loader still exists, a second one over it is for evaluation.
         sampler = trained.sampler()
         is_other_loader = sampler is not None and sampler is not current.sampler()
         return LoaderRole.EVALUATION if is_other_loader else LoaderRole.TRAINING
@@ -238,7 +244,7 @@ def _length(dataset: Any) -> int:
 
 
 def _shuffles(sampler: Any) -> bool:
-    """Look through batch samplers and their wrappers, which differ after a resume."""
+    """Return whether a sampler shuffles. Batch samplers and their wrappers are skipped, as a resume changes them."""
     for _ in range(_MAX_WRAPPERS):
         if isinstance(sampler, DistributedSampler):
             return sampler.shuffle
@@ -270,9 +276,8 @@ def _reading_loop() -> object:
 def _is_in_callback() -> bool:
     """Return whether the read comes from a framework's callback.
 
-    A framework reads its training data outside of its hooks, whose names all start with `on_`.
-
-    Lightning's loops have such methods too, and begin their passes there.
+    A framework reads its training data outside of its hooks, whose names all start with `on_`. Lightning's own loops
+    begin their passes in methods with such names too, so those do not count.
     """
     frame = sys._getframe(1)
     while frame.f_back is not None:

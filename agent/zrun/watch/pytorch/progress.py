@@ -52,6 +52,7 @@ def _read(observers: Observers, iterator: Any, record: PassRecord) -> Observatio
     if rank.has_loader or not record.in_training_thread:
         return
 
+    # Only a plain loop has its steps counted from the optimizers' calls.
     if observers.training.source is StepSource.OPTIMIZERS:
         observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(iterator))
     rank.raise_flag(Flag.IN_LOADER)
@@ -71,6 +72,7 @@ def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observat
 def _time_read(timer: ReadTimer, iterator: Any, record: PassRecord) -> Observation:
     """Charge a read to the time account. The first waits for the workers' start, and the last one for their end."""
     workers = getattr(iterator, "_num_workers", 0)
+    # The first read has nothing yielded yet, and the last one has no request outstanding.
     is_first_or_last = workers and (
         not getattr(iterator, "_num_yielded", 1) or not getattr(iterator, "_tasks_outstanding", 1)
     )
@@ -100,7 +102,8 @@ def _is_exhausted(iterator: Any) -> bool:
 def _scaler_step(observers: Observers, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> Observation:
     """Count a step even if GradScaler skips it because gradients overflowed."""
     steps = observers.optimizers
-    calls = steps.calls
+    calls_before = steps.calls
     _result, error = yield
-    if error is None and steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
+    # An unchanged count means that the scaler has not called `optimizer.step()`.
+    if error is None and steps.calls == calls_before and scaler.is_enabled() and not steps.guard.disabled:
         steps.after_step(optimizer)

@@ -47,7 +47,9 @@ class Consensus:
         self.world_size = world_size
         self._background = background
         self._parent, self._children = neighbours(rank, world_size) if world_size > 1 else (None, [])
+        """This rank's parent in the tree, and the range of ranks in each child's subtree."""
         self._count = 0
+        """The number of exchanges so far. Each message carries it, which exposes ranks that are out of step."""
         self._channel_number = 0
 
         if channel is None and world_size > 1:
@@ -91,6 +93,7 @@ class Consensus:
             if id(value) not in texts:
                 texts[id(value)] = _encode(value).encode()
             _extend(held.setdefault(texts[id(value)], []), [rank, rank + 1])
+        # On the way up, rank 0 keeps only its own message. On the way down, each subtree gets only its values.
         (text,) = _unpack(self._exchange("scatter", _pack(held), _first, _restrict))
         return json.loads(text)
 
@@ -117,6 +120,7 @@ class Consensus:
         return {rank: text for rank, text in enumerate(texts) if text is not None}
 
     def _own(self, value: Any) -> bytes:
+        """Return the message which says that this rank has `value`."""
         return _pack({_encode(value).encode(): [self.rank, self.rank + 1]})
 
     def _exchange(
@@ -150,12 +154,12 @@ class Consensus:
 
         sys.audit("zrun.meeting")
         with nullcontext() if self._background else meeting(self._channel_number):
-            message = combine([own, *(receive(tree.start) for tree in self._children)]) if self._children else own
+            message = combine([own, *(receive(subtree.start) for subtree in self._children)]) if self._children else own
             if self._parent is not None:
                 channel.send(self._parent, label + message)
                 message = receive(self._parent)
-            for tree in self._children:
-                channel.send(tree.start, label + select(message, tree))
+            for subtree in self._children:
+                channel.send(subtree.start, label + select(message, subtree))
         return select(message, range(self.rank, self.rank + 1))
 
 
@@ -219,4 +223,5 @@ def _by_rank(message: bytes, world_size: int) -> list[Any]:
 def is_lost_peer(error: Exception) -> bool:
     """Return whether `error` is that of an exchange which another rank has left, by dying or disconnecting."""
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    # Any RuntimeError that has passed through this module counts as such an error.
     return isinstance(error, RuntimeError) and any(frame.f_globals is globals() for frame in frames)

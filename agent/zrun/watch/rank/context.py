@@ -54,16 +54,22 @@ class RankContext:
     world_size: int
     attempt: int
     settings: RankSettings
+
+    # The ways to the agent
     heartbeat: HeartbeatWriter | None = None
     notes: RankEventWriter | None = None
     spools: dict[int, MarkedStream] = field(default_factory=dict)
     """The channels behind fd 1 and 2. Step markers are never written to other files."""
     stderr_spool: Path | None = None
     """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
+
+    # A Session's data
     has_loader: bool = False
     """The Session has a Loader, and reports its own waits for data."""
     data_position_unknown: bool = False
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
+
+    # Callbacks
     pollers: list[Callable[[bool], None]] = field(default_factory=list)
     """Periodic checks. Their argument `at_boundary` is False when the watcher thread calls them, every 50 ms. It is
     True at the end of each phase, and at the end of a step if they are due. That goes by this rank's clock."""
@@ -72,6 +78,8 @@ class RankContext:
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called on the training thread with each completed step. What they raise reaches the script. One may remove
     itself."""
+
+    # The script's errors and its end
     script_caller: CodeType | None = None
     """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
@@ -82,12 +90,16 @@ class RankContext:
     """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
+
+    # What kind of process this is
     child: bool = False
     """This process is a forked child of the rank."""
     spawned: bool = False
     """A worker that the script has started. Until it joins a process group, only its saves are followed."""
     has_own_peers: bool = False
     """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
+
+    # Optional observers of the steps
     trace: StepTracer | None = None
     """Records each step of a *drill*, which compares a run with injected faults to an undisturbed one."""
     faults: BatchObserver | None = None
@@ -96,6 +108,8 @@ class RankContext:
     """Set until the first steps have been measured."""
     device_steps: DeviceProgress | None = None
     """Tracks which steps the accelerator has finished. Session sets it."""
+
+    # The current step and batch
     ahead: bool = False
     """The heartbeat already shows the next step, but the script is still finishing the previous one."""
     boundary: int | None = None
@@ -106,10 +120,12 @@ class RankContext:
     """Takes the samples of the batches of the script's own DataLoader."""
     rereading: bool = False
     """The batches that are being read only return a loader to its position, and are not trained on."""
+
     command: CommandFolder | None = None
     """Set if zrun takes over the launches that the script makes."""
     training: TrainingProgress | None = None
     """The rank's Training, once there is one, for the modules below steps/. All others call `training_of`."""
+
     _shown: BatchId | None = None
     """The batch that `show_batch` has last put into the heartbeat."""
     _shown_name: str = ""
@@ -141,6 +157,7 @@ class RankContext:
         The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
         It bypasses whatever the script has put in place of `sys.stderr`, such as a copy to its own log.
         """
+        # 2 is the file descriptor of stderr.
         if 2 not in self.spools or not self.spools[2].is_connected:
             _print(message)
             return
@@ -217,6 +234,7 @@ class RankContext:
             self.heartbeat.enter_phase(phase, name)
 
     def phase(self) -> tuple[Phase, str]:
+        """Return the current phase and its name, such as that of a custom phase. The name may be empty."""
         return self.heartbeat.phase if self.heartbeat is not None else (Phase.SETUP, "")
 
     def progressed(self) -> None:
@@ -226,11 +244,11 @@ class RankContext:
     @contextlib.contextmanager
     def own_work(self) -> Iterator[None]:
         """Charge the block to zrun in the rank's time account."""
-        keeper = self.heartbeat.time if self.heartbeat is not None else None
-        mark = keeper.mark() if keeper is not None else 0.0
+        time_account = self.heartbeat.time if self.heartbeat is not None else None
+        mark = time_account.mark() if time_account is not None else 0.0
         yield
-        if keeper is not None:
-            keeper.charge(Part.ZRUN, mark)
+        if time_account is not None:
+            time_account.charge(Part.ZRUN, mark)
 
     def beat(self) -> None:
         if self.heartbeat is not None:
@@ -250,6 +268,7 @@ class RankContext:
             self._shown = batch
             self._shown_name = "" if batch is None else str(batch)
             step = self.heartbeat.step()
+            # None would leave the previous batch in the heartbeat. The id of all zeros stands for no batch.
             self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
             # A step that is only announced has not begun, so the output still belongs to the one before.
             self.mark_step(max(0, step - self.ahead), None, time.time())
@@ -282,6 +301,7 @@ class RankContext:
                 poller(at_boundary)
             except Exception:
                 # A guard for each call would cost more than most pollers do.
+                # So the error is raised again inside a guard, which turns it into a warning.
                 with Guard(f"monitor {getattr(poller, '__qualname__', type(poller).__name__)}", self.warn):
                     raise
                 self.remove_poller(poller)
@@ -385,15 +405,15 @@ def arm() -> tuple[RankContext, Path | None]:
 
     """
     rank = current_rank()
-    shm = env.get(env.SHM_DIR)
+    shm_dir = env.get(env.SHM_DIR)
     folder = spool_folder()
     os.register_at_fork(after_in_child=rank.forget)
-    if shm:
-        path = heartbeat_path(Path(shm), rank.rank)
+    if shm_dir:
+        path = heartbeat_path(Path(shm_dir), rank.rank)
         rank.heartbeat = HeartbeatWriter(path)
         env.put(env.HEARTBEAT, str(path))
     if folder:
-        wake = wake_path(Path(shm)) if shm else None
+        wake = wake_path(Path(shm_dir)) if shm_dir else None
         rank.notes = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
         is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
         rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)

@@ -38,6 +38,7 @@ class DeviceSteps:
         # The step before the range must have finished too.
         self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
         self._pending: deque[tuple[int, torch.Event]] = deque()
+        """The steps that the device may not have finished, oldest first, each with the event recorded at its end."""
         self._guard = Guard("device step tracking", warn)
         self._device = self._guard.wrap(_find_device)(model, in_use=bool(sync_steps)) if is_on("device-steps") else None
 
@@ -55,6 +56,7 @@ class DeviceSteps:
             self._observe(lambda *_: self._poll(), step)
 
     def _observe(self, action: Callable[[torch.device, int], None], step: int) -> None:
+        """Run an action that queries the device. Any error but a device error disables the tracking."""
         if self._device is None or self._guard.disabled:
             return
 
@@ -71,6 +73,7 @@ class DeviceSteps:
             raise device_error
 
     def _advance(self, device: torch.device, step: int) -> None:
+        """Count the step as finished if the device is idle, and otherwise record an event for `_poll` to check."""
         if step in self._synchronized:
             synchronize([device])
         stream = torch.accelerator.current_stream(device)

@@ -153,6 +153,7 @@ def _ranks(group: Any) -> Axis:
 
 def _axis(mesh: Any, dimension: int) -> tuple[str, Axis]:
     """Return the name of a mesh dimension, and the ranks along it that include this one."""
+    # This rank's coordinate with one dimension left open: (2, 1) and dimension 0 select `mesh[:, 1]`.
     line = tuple(slice(None) if at == dimension else index for at, index in enumerate(mesh.get_coordinate()))
     name = mesh.mesh_dim_names[dimension].lower() if mesh.mesh_dim_names else ""
     return name, tuple(mesh.mesh[line].tolist())
@@ -205,10 +206,15 @@ def pipeline_stages() -> list[Any]:
     base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", None)
     if base is None:
         return []
-    kinds = [base]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    return [stage for stage in gc.get_referrers(*kinds) if type(stage) in kinds and hasattr(stage, "group_size")]
+    stage_classes = [base]
+    # The list grows during the loop, and so comes to hold all subclasses. Each instance refers to its class.
+    for stage_class in stage_classes:
+        stage_classes += stage_class.__subclasses__()
+    return [
+        stage
+        for stage in gc.get_referrers(*stage_classes)
+        if type(stage) in stage_classes and hasattr(stage, "group_size")
+    ]
 
 
 def _require_equal_models(modules: Sequence[nn.Module]) -> None:

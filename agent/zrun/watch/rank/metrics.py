@@ -38,11 +38,11 @@ class BoundedMetrics:
         values = {**self._values, **reported}
         if _size(values) > METRICS_MAX:
             fitting = set()
-            room = METRICS_MAX
+            free_bytes = METRICS_MAX
             for name in sorted(values, key=lambda name: -loss_priority(name)):
-                if (size := _size({name: values[name]})) <= room:  # its braces count as much as a separator
+                if (size := _size({name: values[name]})) <= free_bytes:  # its braces count as much as a separator
                     fitting.add(name)
-                    room -= size
+                    free_bytes -= size
             values = {name: value for name, value in values.items() if name in fitting}
         self._values = values
         return values
@@ -52,6 +52,7 @@ _encodable_name: Final = functools.lru_cache(maxsize=1024)(encodable)
 
 
 def _size(values: dict[str, Any]) -> int:
+    """Return the length of the values as JSON. Values that cannot be encoded count as too large."""
     try:
         return len(json.dumps(values))
     except (TypeError, ValueError):
@@ -91,7 +92,9 @@ class MetricRecorder:
         """The step, name and value with which the current run of non-finite losses began."""
         self._run_length = 0
         self._finite_step: int | None = None
+        """The newest step in which the watched losses were finite."""
         self._announced = False
+        """Whether this process has announced any run."""
         self._owes_recovery = False
         """A run was announced, and its end has not been yet."""
 
@@ -146,8 +149,9 @@ class MetricRecorder:
         return self._spool[0]
 
     def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
-        """Check the losses among `values`."""
+        """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite."""
         losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
+        # A drill traces the losses, to compare them with those of an undisturbed run.
         if self.rank.trace is not None:
             self.rank.trace.record_losses(step, losses)
 
@@ -162,6 +166,7 @@ class MetricRecorder:
             elif self._bad.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
                 self._bad.pop(name, None)
 
+        # This report has a watched loss, and all watched losses are finite now.
         if priority and priority == self._priority and not self._bad:
             self._finite_step = step
             if self._owes_recovery:
@@ -173,17 +178,19 @@ class MetricRecorder:
         if not self._bad:
             self._run = (step, name, value)
             self._run_length = 0
-        new_step = step not in self._bad.values()
+        is_new_step = step not in self._bad.values()
         self._bad[name] = step
-        self._run_length += new_step
+        self._run_length += is_new_step
 
-        lasting = new_step and self._run_length == LASTING_STEPS
+        lasting = is_new_step and self._run_length == LASTING_STEPS
         if announce and (lasting or not self._announced):
             self._announced = True
             self._owes_recovery = True
-            first, name, value = self._run
-            after = self._finite_step if lasting else None
-            self.rank.note(RankEventKind.BAD_LOSS, step=first, name=name, value=str(value), lasts_after=after)
+            first_step, name, value = self._run
+            last_finite_step = self._finite_step if lasting else None
+            self.rank.note(
+                RankEventKind.BAD_LOSS, step=first_step, name=name, value=str(value), lasts_after=last_finite_step
+            )
             self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=False)
 
 

@@ -21,12 +21,16 @@ class Parallelism:
 
     strategy: str | None = None
     shard_group: int | None = None
+    """The number of ranks over which one copy of the state is sharded."""
     params: int | None = None
     trainable: int | None = None
 
 
 def strategy_of(model: Any, optimizer: Any) -> str:
-    """Return the label that checkpoints store: an engine's name, fsdp, zero1, ddp, single or own."""
+    """Return the label that checkpoints store: an engine's name, fsdp, zero1, ddp, single or own.
+
+    "own" means several ranks without a known wrapper. Both arguments are single objects, lists or dicts.
+    """
     models = each(model)
     if (name := engine_name(models)) is not None:
         return name
@@ -67,22 +71,22 @@ def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *
     if any(hasattr(parameter, "_hp_mapping") for parameter in unique):
         return Parallelism(params=params, trainable=trainable)  # DeepSpeed, at stage 1 or 2
 
-    tensors = sys.modules.get("torch.distributed.tensor")
-    sharded = None
-    if tensors is not None:
-        sharded = next((parameter for parameter in unique if isinstance(parameter, tensors.DTensor)), None)
-    if sharded is not None:
-        copies = 1
-        for placement, size in zip(sharded.placements, sharded.device_mesh.shape, strict=True):
+    dtensor_module = sys.modules.get("torch.distributed.tensor")
+    first_dtensor = None
+    if dtensor_module is not None:
+        first_dtensor = next((parameter for parameter in unique if isinstance(parameter, dtensor_module.DTensor)), None)
+    if first_dtensor is not None:
+        replicas = 1
+        for placement, size in zip(first_dtensor.placements, first_dtensor.device_mesh.shape, strict=True):
             if placement.is_replicate():
-                copies *= size
-        if copies > 1:
-            name = "hsdp"
+                replicas *= size
+        if replicas > 1:
+            strategy = "hsdp"
         elif keeps_gathered:
-            name = "fsdp-noreshard"
+            strategy = "fsdp-noreshard"
         else:
-            name = "zero3"
-        return Parallelism(name, sharded.device_mesh.size() // copies, params, trainable)
+            strategy = "zero3"
+        return Parallelism(strategy, first_dtensor.device_mesh.size() // replicas, params, trainable)
 
     if _is_zero1(optimizers):
         return Parallelism("zero1", world, params, trainable)

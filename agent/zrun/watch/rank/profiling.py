@@ -33,7 +33,10 @@ LONGEST_S: Final = 60.0
 MOST_BYTES: Final = 1 << 30
 """The profiler holds every event in memory, so a recording ends once the process's peak has grown by this much."""
 _END_SIGNAL: Final = signal.SIGRTMIN + 6
-"""Only simulated, to reach the main thread between two steps without interrupting a system call."""
+"""Has the main thread end a recording without waiting for the end of a step.
+
+It is only simulated with `interrupt_main`, so it interrupts no system call.
+"""
 _START: Final = "profiler.profile.start"
 _STOP: Final = "profiler.profile.stop"
 
@@ -75,6 +78,8 @@ class Profiler:
         self._switching = threading.RLock()
         """Held while zrun starts or stops its profiler."""
         self._is_switching = False
+        """Set meanwhile, so that the hooks do not take zrun's own profiler for the script's."""
+        # `hidden` keeps torch.compile from tracing these functions.
         self._advance_hidden = dynamo.hidden(self._guard.wrap(self._advance))
         self._end_hidden = dynamo.hidden(self._guard.wrap(self._end))
 
@@ -117,6 +122,7 @@ class Profiler:
                 profile.__enter__()
                 self._recording = _Recording(request, profile)
             if self._recording is None:
+                # The start has failed, and the guard above has answered the request.
                 with contextlib.suppress(Exception):  # it may have started halfway
                     profile.__exit__(None, None, None)  # type: ignore[union-attr]
                 return
@@ -127,7 +133,7 @@ class Profiler:
             self._answer(request, "recording")
 
     def _end(self, why: str) -> None:
-        """Stop the recording, if this thread has one, and write its trace."""
+        """Stop the recording, if this thread has one, and write its trace. `why` is empty unless it ends early."""
         recording = self._recording
         if recording is None or recording.thread != threading.get_ident():
             return
@@ -220,7 +226,7 @@ class Profiler:
     def _paused(self, name: str) -> Iterator[None]:
         """Show the block as a phase of its own, unless the script has ended."""
         heartbeat = None if self._rank.over else self._rank.heartbeat
-        before = self._rank.phase()
+        previous_phase = self._rank.phase()
         with self._switching, warnings.catch_warnings():
             warnings.simplefilter("ignore")
             self._is_switching = True
@@ -231,7 +237,7 @@ class Profiler:
             finally:
                 self._is_switching = False
                 if heartbeat is not None:
-                    heartbeat.enter_phase(*before)
+                    heartbeat.enter_phase(*previous_phase)
 
     def _failing(self, request: int) -> Guard:
         """Return a guard that turns an error into the request's answer."""

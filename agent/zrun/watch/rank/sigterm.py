@@ -105,6 +105,7 @@ class SigtermHandler(SignalPipe):
         self._rank = rank
         self._workers = workers
         self._unwinding = self._blocked = False
+        """Whether `handle` has begun to end the rank, and whether `_block` has blocked SIGTERM for a fork."""
         self._end_at: float | None = None
 
     def arm(self) -> None:
@@ -144,7 +145,8 @@ class SigtermHandler(SignalPipe):
         """The Python handler: runs in the main thread as soon as that is not inside native code."""
         if _passed_to_launch(self._rank):
             return
-        # After the hand-over, a handler may restore this one and repeat the signal, to get the default action.
+        # The rank ends if the agent has ordered that. It also ends if, after the hand-over, the script's handler has
+        # reinstalled this method and repeated the signal, which is the usual way to ask for the default action.
         if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._is_installed()):
             _ask_preemption(self._rank)
             return
@@ -170,14 +172,16 @@ class SigtermHandler(SignalPipe):
         is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at
         if is_overdue and self._workers.have_ended():
             # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
+            # A null handler is SIG_DFL.
             ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
             os.kill(os.getpid(), signal.SIGTERM)
 
+        # A stop may come after a Session's loop has ended. No step will save then, so the script gets its signal now.
         rank = self._rank
         has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
         is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
         if has_trained and not is_ending and awaited_signal(rank):
-            hand_over(rank)  # there will be no stop step
+            hand_over(rank)
         return signals
 
 
@@ -191,9 +195,11 @@ class _Warnings:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self.numbers = WARNINGS if env.get(env.TASK) else ()
+        """The warning signals. Only a task of srun gets them from Slurm."""
         self._undo_at: float | None = None
         self._held: set[int] = set()
         self._released: set[int] = set()
+        """The held signals that `look` has sent again, and that `hold` must let through once."""
 
     def hold(self, number: int) -> bool:
         """Keep a signal from the script. Return False instead if it has been held before, and is now due."""
@@ -233,6 +239,7 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
+        # There is no save to wait for if zrun does not save for this rank, has saved already, or never will.
         if not rank.has_flag(Flag.STOPS_AT_STEP) or handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank):
             self._handler(number, frame)
         elif number == signal.SIGTERM:
@@ -312,4 +319,5 @@ def _ask_preemption(rank: RankContext) -> None:
     if not handed_over(rank):
         rank.raise_flag(Flag.TERM_SEEN)
         if rank.notes is not None:
+            # This wakes the agent, so that it sees the flag at once.
             rank.notes.poke()

@@ -35,6 +35,7 @@ IN_WORKER: Final = "__zrun_loader__"
 _WORKER_NAME: Final = "zrun-stacks"
 """By this name the agent finds a worker's answering thread and its dump in /proc."""
 _START_S: Final = 1.0
+"""How long a worker waits for its answering thread to start."""
 _MFD_CLOEXEC: Final = 1
 MAX_FRAMES: Final = 100
 """The maximum number of frames per thread, as in faulthandler."""
@@ -88,7 +89,9 @@ def serve_in_worker() -> None:
     faulthandler.register(STUCK_SIGNAL, descriptor, all_threads=False, chain=False)
     named = threading.Event()
     _thread.start_new_thread(_answer_requests, (descriptor, _thread.get_ident(), named))
-    named.wait(_START_S)  # the first sample may already block with the GIL held
+    # Wait until the agent can find the thread by its name. If the first sample blocked with the GIL held, the thread
+    # would never get that far.
+    named.wait(_START_S)
 
 
 def _file_in_memory() -> int:

@@ -11,7 +11,9 @@ from zrun.formats.batches.records import describe_stream_batches
 from zrun.watch.rank.context import RankContext
 
 _MAX_LISTED: Final = 64
+"""The most samples that a message names."""
 _MAX_REPORTED: Final = 1024
+"""A batch with more samples is reported without its indices."""
 _COMPARED: Final = 16
 """A batch is short if the latest batches of its epoch, up to this many, all have one larger size."""
 
@@ -32,6 +34,7 @@ class StepData:
         self._parts: list[tuple[str, int | None]] = []
         """The micro-batches, such as ("[4, 9]", None) for two samples, or ("", 17) for a stream's 17th batch."""
         self._recent: deque[str] = deque(maxlen=_COMPARED)
+        """The samples of the epoch's latest micro-batches, for `_usual_size`."""
         self._epoch_starts: deque[int] = deque(maxlen=2)
         self._is_whole_epoch = False
         self._step = 0
@@ -40,6 +43,7 @@ class StepData:
         """Note that `step` has the first batch of a pass. `is_whole` says that no resume has cut the pass short."""
         self._recent.clear()
         if step not in self._epoch_starts:  # a step may read several loaders
+            # Only a process's first pass can have been cut short, and only if it begins after step 1.
             self._is_whole_epoch = is_whole or step == 1 or bool(self._epoch_starts)
             self._epoch_starts.append(step)
 
@@ -100,7 +104,6 @@ class StepData:
         """Tell the agent that the device has finished the steps before `step`, and what it computes next.
 
         After a device error, NCCL's watchdog usually aborts the process before it can report anything.
-
         So an attempt that searches for the step of such an error waits for the device, and sends this in advance.
         """
         self._rank.note(

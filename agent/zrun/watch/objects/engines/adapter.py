@@ -1,4 +1,8 @@
-"""The interface through which Session reaches the state of a training engine. See docs/reference/adapters.md."""
+"""The interface through which Session reaches the state of a training engine, such as DeepSpeed or FSDP1.
+
+An engine may delete the model's parameters, and keep their data in flat tensors of its own. A *placeholder* is an empty
+Parameter that stands for a deleted one, so that a Segment can refer to it. See docs/reference/adapters.md.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

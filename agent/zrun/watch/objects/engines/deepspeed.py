@@ -24,6 +24,7 @@ _SCHEDULES: Final = {
     "random_ltd_enabled": "random token dropping",
     "pld_enabled": "progressive layer dropping",
 }
+"""Features whose state cannot be restored, by the engine's method that says whether each is on."""
 
 
 class DeepSpeedAdapter(EngineAdapter):
@@ -34,6 +35,7 @@ class DeepSpeedAdapter(EngineAdapter):
     def __init__(self, engine: Any) -> None:
         super().__init__(engine)
         self._wrapper: Any = engine.optimizer if engine.optimizer is not engine.basic_optimizer else None
+        """DeepSpeed's wrapper around the torch optimizer, which it calls `basic_optimizer`. None without a wrapper."""
         self._stage = int(engine.zero_optimization_stage())
         self.name = f"deepspeed-zero{self._stage}"
         # Without ZeRO or mixed precision, zrun 0.1.0 saved the parameters as `module.*`.
@@ -47,7 +49,7 @@ class DeepSpeedAdapter(EngineAdapter):
 
         if wrapper is not None:
             offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
-            kind = type(wrapper).__name__
+            wrapper_class = type(wrapper).__name__
             features += [
                 ("pipeline parallelism", engine.pipeline_parallelism),
                 ("tensor parallelism", engine.mp_world_size > 1),
@@ -56,12 +58,13 @@ class DeepSpeedAdapter(EngineAdapter):
                 ("partial offload", getattr(offloads[0], "ratio", 1) < 1),
                 ("quantized frozen weights", engine.zero_quantized_nontrainable_weights()),
                 ("Muon", any(group.get("use_muon") for group in getattr(engine.basic_optimizer, "param_groups", ()))),
-                (kind, engine.basic_optimizer is not None and kind not in _MASTER_WEIGHTS),
+                (wrapper_class, engine.basic_optimizer is not None and wrapper_class not in _MASTER_WEIGHTS),
             ]
 
         return next((f"DeepSpeed with {name}" for name, used in features if used), None)
 
     def weights(self) -> Iterator[Partition]:
+        # Only stage 3 shards the parameters themselves. `ds_tensor` is this rank's part of one.
         if self._stage != 3:
             return
         for parameter in self.engine.module.parameters():
@@ -115,6 +118,8 @@ class DeepSpeedAdapter(EngineAdapter):
         return bool(self.engine.micro_steps % self.engine.gradient_accumulation_steps())
 
     def after_load(self) -> None:
+        # DeepSpeed calls this pair around its own loads. At stage 3, it drops the gathered weights and refreshes
+        # those that always stay gathered.
         if hasattr(self._wrapper, "checkpoint_event_prologue"):
             self._wrapper.checkpoint_event_prologue()
             self._wrapper.checkpoint_event_epilogue()
@@ -128,8 +133,8 @@ class DeepSpeedAdapter(EngineAdapter):
         return holder if getattr(holder, "last_overflow_iter", None) is not None else None
 
     def _autocast_scaler(self) -> Any:
-        own = vars(self.engine).get("torch_autocast_z0_gradscaler")
-        return own or getattr(self._wrapper, "torch_autocast_gradscaler", None)
+        engine_scaler = vars(self.engine).get("torch_autocast_z0_gradscaler")
+        return engine_scaler or getattr(self._wrapper, "torch_autocast_gradscaler", None)
 
 
 def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
@@ -190,10 +195,12 @@ def _bf16(wrapper: Any) -> list[list[Partition]]:
 
 
 def _fused(wrapper: Any) -> list[list[Partition]]:
+    """Each group has one flat master tensor, which is not split among the ranks."""
     return [[_concatenated(*pair)] for pair in zip(wrapper.fp32_groups_flat, wrapper.fp16_groups, strict=True)]
 
 
 def _unfused(wrapper: Any) -> list[list[Partition]]:
+    """Each parameter has a whole master tensor of its own."""
     return [
         [
             Partition(master, [Segment(parameter, master.shape, 0, master.numel(), strides=master.stride())])

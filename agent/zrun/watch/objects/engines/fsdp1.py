@@ -35,6 +35,7 @@ class Fsdp1Adapter(EngineAdapter):
         super().__init__(engine)
         self._handle = engine._handle
         self._flat: Any = self._handle.flat_param if self._handle is not None else None
+        """The flat parameter. None if the wrapper has no parameters of its own, as when nested ones hold them all."""
 
     def unsupported(self) -> str | None:
         if self._flat is not None and any(extension is not None for extension in self._flat._param_extensions):
@@ -48,14 +49,15 @@ class Fsdp1Adapter(EngineAdapter):
             return
 
         yield self.engine.module, "_flat_param", None
-        primary = {}
+        by_attribute = {}
         for info, parameter in zip(flat._param_infos, self._originals(), strict=True):
             if flat._params is None:
                 parameter.requires_grad = flat.requires_grad
-            primary[info.module, info.param_name] = parameter
+            by_attribute[info.module, info.param_name] = parameter
             yield info.module, info.param_name, parameter
+        # A tied weight is stored once. Its `prim_` fields name the module and the attribute that own it.
         for tied in flat._shared_param_infos:
-            yield tied.module, tied.param_name, primary[tied.prim_module, tied.prim_param_name]
+            yield tied.module, tied.param_name, by_attribute[tied.prim_module, tied.prim_param_name]
 
     def weights(self) -> Iterator[Partition]:
         """Yield this rank's shards: the flat parameter, or with `use_orig_params` each original's view of it."""

@@ -60,6 +60,7 @@ def check_adapters(model: nn.Module) -> None:
                 continue
             if (feature := adapter.unsupported()) is not None:
                 raise unsupported(feature)
+            # The results are not needed. These calls fail now, rather than at a save, if the internals have changed.
             for read in (adapter.parameters, adapter.weights, adapter.master_weights, adapter.state_dict):
                 list(read())
             adapter.accumulating()
