@@ -24,7 +24,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 
 _NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
-_RESTORED: Final = {
+_RESTORED_MODULES: Final = {
     "torch": "torch",
     "transformers.trainer": "transformers",
     "lightning.pytorch.trainer.trainer": "lightning",
@@ -43,7 +43,7 @@ def install(rank: RankContext) -> None:
     _configure(rank)
     guard = Guard("checking the libraries' versions", rank.warn)
     when_imported("torch", guard.wrap(lambda torch: adapt_to_torch(getattr(torch, "__version__", ""))))
-    for name, library in _RESTORED.items():
+    for name, library in _RESTORED_MODULES.items():
         _when_loaded(name, guard.wrap(partial(warn_if_untested, rank, library)))
     _install_on_import(rank, FEATURES.values())
     if not patches.is_on("steps") and rank.rank == 0:

@@ -49,7 +49,7 @@ class StreamPass:
         """The position of the next batch that the loader will yield."""
         self._delivered = plan.start
         """The position after the last batch that the script has received."""
-        self._next: tuple[int, Any] | None = None
+        self._fetched_ahead: tuple[int, Any] | None = None
         """The position and the batch that `has_next` has fetched ahead."""
         self._progress = RereadProgress(plan.start)
 
@@ -80,8 +80,8 @@ class StreamPass:
         if saved.get("loader") is not None:
             self._cursor.load_unchecked([saved["loader"]], start)
             self._fetched = start
-        elif self._cursor.seek(_unread(start), reset, self._reading):
-            self._fetched = _unread(start)
+        elif self._cursor.seek(_seek_position(start), reset, self._reading):
+            self._fetched = _seek_position(start)
         self._progress = RereadProgress(start, self._cursor.outcome.reason)
         self._iterate()
 
@@ -91,16 +91,16 @@ class StreamPass:
         self._plan.on_order(False)
 
     def read(self) -> Any:
-        position, batch = self._next or self._fetch()
-        self._next = None
+        position, batch = self._fetched_ahead or self._fetch()
+        self._fetched_ahead = None
         self._delivered = position + 1
         self._cursor.report_cost()
         return batch
 
     def has_next(self) -> bool:
-        if self._next is None:
-            self._next = self._fetch()
-        return self._next[1] is not END
+        if self._fetched_ahead is None:
+            self._fetched_ahead = self._fetch()
+        return self._fetched_ahead[1] is not END
 
     def state_dict(self) -> dict[str, Any]:
         """Return what `resume` needs.
@@ -109,8 +109,8 @@ class StreamPass:
         the loop in the middle of a step.
         """
         return {
-            "next": self._next and [self._next[0], sampled_digest(self._next[1])],
-            "streams": self._cursor.state_dict(_unread(self._delivered), self._delivered),
+            "next": self._fetched_ahead and [self._fetched_ahead[0], sampled_digest(self._fetched_ahead[1])],
+            "streams": self._cursor.state_dict(_seek_position(self._delivered), self._delivered),
             "first_batches": self._first_batches.state_dict(),
         }
 
@@ -142,17 +142,17 @@ class StreamPass:
             self._plan.on_pass(position, batch)
             if position < self._plan.start:
                 self._progress.advance(position + 1)
-                self._check_order()
+                self._give_up_if_reordered()
             elif position not in self._plan.quarantined:
                 return position, batch
 
-    def _check_order(self) -> None:
+    def _give_up_if_reordered(self) -> None:
         """Stop dropping batches if the stream's order has changed. Its next batch then counts as the plan's start."""
         if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._fetched, self._plan.start):
             self.has_given_up = True
             self._fetched = self._plan.start
 
 
-def _unread(batches: int) -> int:
+def _seek_position(batches: int) -> int:
     """Return how many of the trained batches a seek passes over. The cursor needs the last one read again."""
     return max(0, batches - 1)

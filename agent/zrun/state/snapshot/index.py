@@ -146,15 +146,15 @@ class SnapshotIndex:
             raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
 
         rank_slot = slots[rank]
-        shards = [self._present(key, rank, shard) for shard in rank_slot.shards]
+        shards = [self._locate_bytes(key, rank, shard) for shard in rank_slot.shards]
         for holder, (name, _, _, offsets, local, _) in rank_slot.header.get("shared", ()):
             shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local))) if holder in slots else None
             if shard is None:
                 raise CheckpointError(f"rank {rank} shares its snapshot with rank {holder}, which has not sealed it")
-            shards.append(self._present(key, holder, shard))
+            shards.append(self._locate_bytes(key, holder, shard))
         return RankSnapshot(rank_slot.header, shards)
 
-    def _present(self, key: SnapshotKey, rank: int, shard: StoredShard) -> StoredShard:
+    def _locate_bytes(self, key: SnapshotKey, rank: int, shard: StoredShard) -> StoredShard:
         """The shard, or if its mirror omits it, the same bytes in a replica's slot. Nearby ranks are tried first."""
         if shard.file:
             return shard

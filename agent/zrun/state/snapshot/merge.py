@@ -66,11 +66,11 @@ def merge_nodes(
                     merged.sparse.add((key, rank))
                 else:
                     merged.sparse.discard((key, rank))
-    merged.by_rank[key] = _Fetched(slots, memory.files, memory.by_rank.get(key, {}))
+    merged.by_rank[key] = _LazySlots(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
 
 
-class _Fetched(Mapping[int, RankSnapshot]):
+class _LazySlots(Mapping[int, RankSnapshot]):
     """Reads a rank's file when it is first looked up, unless it is a `local` one. Raises OSError or CheckpointError."""
 
     def __init__(self, copies: Copies, paths: Mapping[str, str], local: Mapping[int, RankSnapshot]) -> None:

@@ -47,7 +47,7 @@ from zrun.watch.rank.consensus import Consensus
 _FIRST_PEER_TIMEOUT_S: Final = 3.0
 """A lost node takes the whole timeout, so it is short unless that node turns out to be needed."""
 _PEER_TIMEOUT_S: Final = 20.0
-_PAUSES: Final = (1, 4, 15)
+_RETRY_PAUSES: Final = (1, 4, 15)
 """Before each further try after an error of the storage or the network, as multiples of the usual pause."""
 _FILES_AT_ONCE: Final = 4
 _PAUSE_PER_NODE_S: Final = 0.05
@@ -70,16 +70,16 @@ class NodeWriter:
         self._job = job
         self._name = name
         self._node_rank = node_rank
-        self._status = status
+        self._status_file = status
         self._tokens: set[str] = set()
         """The random parts of this writer's file names, which keep two writers of one rank's file apart."""
-        self._begun: list[tuple[Draft, drafts.Layout]] = []
+        self._begun_drafts: list[tuple[Draft, drafts.Layout]] = []
         """Every draft that this writer has worked on, for the clean-up at the end of `run`."""
 
     def run(self) -> None:
         """Return once the disk is as new as the newest complete snapshot. Raises CheckpointError or OSError."""
         try:
-            for pause in _PAUSES:
+            for pause in _RETRY_PAUSES:
                 try:
                     self._try_once()
                 except OSError as error:
@@ -136,13 +136,13 @@ class NodeWriter:
     def _write(self, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
         """Write missing files until the draft is committed, by this writer or by another one."""
         layout = files.layout
-        if self._status is not None:
+        if self._status_file is not None:
             with suppress(OSError):  # the others then take this writer for one that is still starting
-                self._status.write_text(layout.id)
+                self._status_file.write_text(layout.id)
 
         by_manifest = commit.commits_by_manifest(self._directory)
         draft = Draft.of_snapshot(self._directory, key.attempt, key.step, by_manifest=by_manifest)
-        self._begun.append((draft, layout))
+        self._begun_drafts.append((draft, layout))
         written: set[int] = set()
 
         while True:
@@ -187,7 +187,7 @@ class NodeWriter:
 
         Other writers' files may be in use, by nodes that this one cannot reach. The next attempt removes those.
         """
-        for draft, layout in self._begun:
+        for draft, layout in self._begun_drafts:
             with suppress(OSError):
                 if draft.missing_ranks(layout):
                     draft.remove_if_only_of(self._tokens)

@@ -38,7 +38,7 @@ Gathered = dict[SnapshotKey, GatheredSnapshot]
 class SnapshotRestorer:
     """One restore from memory. All ranks must create it and call its methods.
 
-    `_candidates` yields the snapshots that all ranks agree to try, and `_try` loads one. A snapshot's *key* is its
+    `_candidates` yields the snapshots that all ranks agree to try, and `_try_load` loads one. A snapshot's *key* is its
     (attempt, step). Wherever the type is `Snapshot | str`, the string says why the snapshot is incomplete.
     """
 
@@ -47,7 +47,7 @@ class SnapshotRestorer:
         self._job = job
         self._warn = warn
         self._node = this_node(consensus.world_size)
-        self._first = consensus.rank == self._node.ranks.start
+        self._reports_for_node = consensus.rank == self._node.ranks.start
         """Whether this rank reports for its node."""
         self._gathered = gathered
         self._incomplete: list[str] = []
@@ -71,15 +71,15 @@ class SnapshotRestorer:
         Raises FrozenMissingError on every rank if omitted tensors cannot be found, unless that change is `allowed`.
         """
         for key, is_local, snapshot in self._candidates(directory):
-            reason = self._try(snapshot, train_state, fingerprint, allowed)
+            reason = self._try_load(snapshot, train_state, fingerprint, allowed)
             # An error that proves no damage may be transient, so the snapshot gets a second try.
             if reason is not None and self._load_has_raised:
-                reason = self._try(snapshot, train_state, fingerprint, allowed)
+                reason = self._try_load(snapshot, train_state, fingerprint, allowed)
             # A failing device ends the attempt, instead of causing a fall-back to an older step.
             if reason is not None and device_error_code(reason) not in {None, ErrorCode.DEVICE_OOM}:
                 raise LoadError(f"the snapshot of step {key.step} could not be loaded: {reason}")
             if reason is None and not isinstance(snapshot, str):
-                with self._source(snapshot) as source:
+                with self._reader(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
                 return RestoreResult(progress, None, tier="memory" if is_local else "peer", own=self._has_checkpoint)
             if not isinstance(snapshot, str):
@@ -93,8 +93,8 @@ class SnapshotRestorer:
     def preview(self, directory: StoragePath) -> Progress | None:
         """The progress of the step that `restore` tries first."""
         for _, _, snapshot in self._candidates(directory):
-            if self._agree(_defect(snapshot)) is None and not isinstance(snapshot, str):
-                with self._source(snapshot) as source:
+            if self._gather_failures(_manifest_problem(snapshot)) is None and not isinstance(snapshot, str):
+                with self._reader(snapshot) as source:
                     return read_progress(snapshot.manifest, source)
         return None
 
@@ -118,7 +118,7 @@ class SnapshotRestorer:
 
     def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
         """Return the snapshots that may need other nodes, or that have another world size."""
-        keys = memory.newest_keys() if self._first else []
+        keys = memory.newest_keys() if self._reports_for_node else []
         return [key for key in keys if self._node.nodes > 1 or memory.worlds[key] != self._consensus.world_size]
 
     def _choices(
@@ -190,7 +190,7 @@ class SnapshotRestorer:
         if key in self._gathered:
             return self._gathered[key]
         listing = None
-        if self._first:
+        if self._reports_for_node:
             try:
                 listing = merge.describe_node(memory, key, self._node.number)
             except Exception as error:  # the other ranks are waiting
@@ -204,19 +204,19 @@ class SnapshotRestorer:
             self._gathered[key] = snapshot
         return snapshot
 
-    def _try(
+    def _try_load(
         self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any], allowed: Collection[str]
     ) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
         self._load_has_raised = False
-        failure = _defect(snapshot)
+        failure = _manifest_problem(snapshot)
         try:
             if failure is None and not isinstance(snapshot, str):
                 mismatches = find_differences(train_state.layout(), fingerprint, snapshot.manifest, frozenset())
                 failure = "; ".join(mismatch.text for mismatch in mismatches) or None
         except CheckpointError as error:
             failure = str(error)
-        if (reason := self._agree(failure)) is not None or isinstance(snapshot, str):
+        if (reason := self._gather_failures(failure)) is not None or isinstance(snapshot, str):
             return reason
 
         self.overwritten = True
@@ -224,7 +224,7 @@ class SnapshotRestorer:
         lacking: list[str] = []
         searched_places = ""
         try:
-            with self._source(snapshot) as source:
+            with self._reader(snapshot) as source:
                 source.lacking = lacking
                 train_state.load(source)
                 searched_places = describe_places(source.model_files.paths)
@@ -232,17 +232,17 @@ class SnapshotRestorer:
             failure = message_of(error) or type(error).__name__
             self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
 
-        if (reason := self._agree(failure)) is None:
+        if (reason := self._gather_failures(failure)) is None:
             saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
             check_frozen(self._consensus, allowed, self._warn, saved, lacking)
         else:
             self._load_has_raised = self._consensus.on_any_rank(self._load_has_raised)
         return reason
 
-    def _source(self, snapshot: Snapshot) -> SnapshotReader:
+    def _reader(self, snapshot: Snapshot) -> SnapshotReader:
         return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)
 
-    def _agree(self, failure: str | None) -> str | None:
+    def _gather_failures(self, failure: str | None) -> str | None:
         """Exchange the ranks' failures. Return them as one text on every rank, or None if no rank has failed."""
         failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
@@ -257,7 +257,7 @@ def _find_written_snapshot(directory: StoragePath, step: int) -> list[int] | Non
     return None
 
 
-def _defect(snapshot: Snapshot | str) -> str | None:
+def _manifest_problem(snapshot: Snapshot | str) -> str | None:
     """Build the snapshot's manifest, which is then cached. Return the reason if that is impossible, and else None."""
     if isinstance(snapshot, str):
         return snapshot

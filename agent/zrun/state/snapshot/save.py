@@ -108,7 +108,7 @@ class Snapshots:
         self._share: _Share | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
-        self._side: SideCopy | None = None
+        self._side_copy: SideCopy | None = None
         """The copy of the newest snapshot, if it overlapped with training."""
         self._lent: Slot | None = None
         """The slot from which a save is writing a checkpoint."""
@@ -184,7 +184,7 @@ class Snapshots:
         deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
         slot.omit(content_ids)
 
-        self._side = None
+        self._side_copy = None
         # Whether sealing in the background takes CPU time away from training.
         contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and deferred_pairs:
@@ -193,7 +193,7 @@ class Snapshots:
                 self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
 
             try:
-                self._side = overlap.stream.start(
+                self._side_copy = overlap.stream.start(
                     [*deferred_pairs.values()], [held_shards[position].name for position in deferred_pairs], finish
                 )
             except BaseException:
@@ -215,7 +215,8 @@ class Snapshots:
         slot = self._slots[0]
         if snapshot is None or snapshot.step != step or snapshot.omits:
             return None
-        if self._side is not None and not self._side.wait():  # before training continues, so that it is not torn
+        # An overlapped copy is awaited before training continues, so that no update can change its sources.
+        if self._side_copy is not None and not self._side_copy.wait():
             return None
 
         def digests() -> dict[int, str]:

@@ -203,10 +203,8 @@ def assign(
         sizes = {index: shards[index].bytes for index in indices}
         candidates = [member for member in preferred or () if member in group] or group
         writer_count = min(len(candidates), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
-        # A heap of (bytes assigned, rank).
-        loads = [
-            (0, candidates[number * len(candidates) // writer_count]) for number in range(writer_count)
-        ]  # spread over the nodes
+        # A heap of (bytes assigned, rank). The writers are evenly spaced, to spread them over the nodes.
+        loads = [(0, candidates[number * len(candidates) // writer_count]) for number in range(writer_count)]
         # Ties are broken by the shard's metadata without its tag, which is the same on all members.
         for index in sorted(indices, key=lambda index: (-sizes[index], shards[index][:5])):
             load, writer = loads[0]

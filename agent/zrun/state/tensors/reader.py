@@ -73,12 +73,12 @@ class CheckpointReader:
         self._indexes: dict[int, tuple[str, FileIndex]] = {}
         """By saving rank: the name of its file, and that file's index."""
         self._open = ExitStack()
-        self._stored = StoredShards(store_of(folder) if manifest.omitted else None, rank)
+        self._frozen_store = StoredShards(store_of(folder) if manifest.omitted else None, rank)
         self.lacking: list[str] | None = None
         """If set, `fill` leaves an omitted tensor that it cannot find as it is, and adds its name here."""
         self.model_device = torch.device("cpu")
         """Where the model is that this state is loaded into. See `placement`."""
-        self._place: OpenFolder | None = None
+        self._open_folder: OpenFolder | None = None
         """The checkpoint's folder, which is open inside the `with` block."""
 
         # Values are the state that is not tensors. HOLDERS lists the ranks for each value that only some ranks had.
@@ -100,14 +100,14 @@ class CheckpointReader:
 
     def _hold(self) -> None:
         sizes = {rank_file.path: rank_file.bytes for rank_file in self.manifest.files}
-        self._place = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
+        self._open_folder = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._reads.close()
         self._files.clear()
-        self._place = None
+        self._open_folder = None
         self._open.close()
 
     def has(self, name: str) -> bool:
@@ -131,7 +131,7 @@ class CheckpointReader:
         """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
         entry = self._entry(name)
         shards = [_frozen(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
-        return all(self._stored.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
+        return all(self._frozen_store.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
 
     def fill(self, shard: Shard) -> None:
         """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
@@ -220,7 +220,7 @@ class CheckpointReader:
         if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
             return
 
-        content = self._stored.read(frozen)
+        content = self._frozen_store.read(frozen)
         if content is None:
             content = self.model_files.read(frozen)
         if content is not None:
@@ -253,18 +253,18 @@ class CheckpointReader:
 
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:
-            if len(self._files) >= MAX_OPEN_FILES and self._place is not None:
+            if len(self._files) >= MAX_OPEN_FILES and self._open_folder is not None:
                 # Queued reads still use the open files.
                 self.finish()
                 self._files.clear()
-                self._place.close_files()
+                self._open_folder.close_files()
             self._files[name] = self._opened(name)
         return self._files[name]
 
     def _opened(self, name: str) -> OpenFile:
         """Open a file, which is closed when the reader exits."""
-        assert self._place is not None, "outside its `with`"
-        return self._place.open(check_file_name(name))
+        assert self._open_folder is not None, "outside its `with`"
+        return self._open_folder.open(check_file_name(name))
 
 
 def describe_sources(folder: StoragePath, manifest: Manifest) -> str:

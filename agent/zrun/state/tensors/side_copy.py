@@ -24,7 +24,7 @@ from zrun.watch.objects.devices import bind_thread, is_capturing, record_event, 
 _POLL_S: Final = 0.002
 """Waiting for an event would keep a core spinning."""
 _PROBE_WORDS: Final = 5000
-_PER_CALL: Final = 32
+_COPIES_PER_CALL: Final = 32
 """Copies that one call queues. Each call takes the GIL from the training thread."""
 
 
@@ -97,10 +97,10 @@ class SideCopy:
         self._packs = find_packs(sources)
         """Groups of sources, by index, that get one checksum together."""
         self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
-        self._summed = record_event(device)
+        self._checksums_event = record_event(device)
         """The device event that follows the checksums."""
         self._queued = threading.Event()
-        self._done: Any = None
+        self._copies_event: Any = None
         """The device event that follows the copies, while they are under way."""
         self._complete = False
         """Whether the copy of every tensor was queued."""
@@ -108,7 +108,7 @@ class SideCopy:
     def queued(self) -> Any:
         """Wait until no more copies will be queued. Return the event that follows them, or None if they are over."""
         self._queued.wait()
-        return self._done
+        return self._copies_event
 
     def wait(self) -> bool:
         """Wait until the device has stopped copying. Return whether it has copied every tensor."""
@@ -120,14 +120,14 @@ class SideCopy:
         targets = [target for target, _ in self._pairs]
         try:
             bind_thread(self._device)
-            _poll(self._summed)
+            _poll(self._checksums_event)
             with torch.get_device_module(self._device).stream(self._stream):
                 expected = self._queue()
         finally:
             self._pairs = ()
             self._queued.set()
-            _poll(self._done)  # the targets may be freed after this call
-            self._done = None
+            _poll(self._copies_event)  # the targets may be freed after this call
+            self._copies_event = None
 
         actual = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
         for pack, device_checksum, (host_checksum,) in zip(self._packs, expected, actual, strict=True):
@@ -142,10 +142,10 @@ class SideCopy:
         expected = self._sums.result()
 
         try:
-            for start in range(0, len(self._pairs), _PER_CALL):
+            for start in range(0, len(self._pairs), _COPIES_PER_CALL):
                 self._require_own_stream()
                 parts = []
-                for index, (target, source) in enumerate(self._pairs[start : start + _PER_CALL], start):
+                for index, (target, source) in enumerate(self._pairs[start : start + _COPIES_PER_CALL], start):
                     if source.data_ptr() != self._addresses[index]:
                         raise CheckpointError(
                             f"the memory of {self._names[index]} was freed before the optimizer's step"
@@ -155,7 +155,7 @@ class SideCopy:
                 torch._foreach_copy_([into for into, _ in parts], [part for _, part in parts], non_blocking=True)
         finally:
             self._require_own_stream()
-            self._done = record_event(self._device)
+            self._copies_event = record_event(self._device)
         self._complete = True
         return expected
 

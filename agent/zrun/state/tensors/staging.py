@@ -18,7 +18,7 @@ from zrun.state.tensors import allowance
 from zrun.watch.objects.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
 from zrun.watch.objects.shards import Shard
 
-_PIECE: Final = 16 << 20
+_PIECE_BYTES: Final = 16 << 20
 """Large tensors are copied in pieces of this many bytes, so that threads share them evenly."""
 _MIN_THREADED_BYTES: Final = 64 << 20
 _MAX_THREADS: Final = 4
@@ -57,7 +57,7 @@ class StagingBuffers:
     def __init__(self, cores: int = 1, unpinned_copies: int = _UNPINNED_COPIES) -> None:
         self._threads = copy_threads(cores)
         self._unpinned_copies = unpinned_copies
-        self._copies = 0
+        self._copy_count = 0
         """How often the buffers have been filled. They are pinned once this exceeds `_unpinned_copies`."""
         self._unpinned: list[torch.Tensor] = []
         self._slots: dict[tuple[str, int], torch.Tensor] = {}
@@ -74,7 +74,7 @@ class StagingBuffers:
         """
         sources = {key: dense(shard.local) for key, shard in shards.items()}
         try:
-            places = self._places(shards)
+            places = self._host_tensors(shards)
             copy_pairs([(places[key], source) for key, source in sources.items()], self._threads)
         except (MemoryError, OSError, OverflowError, RuntimeError) as error:
             self.release()
@@ -89,11 +89,11 @@ class StagingBuffers:
         self._slots = {}
         self._unpinned = []
         self._buffers = []
-        self._copies = 0
+        self._copy_count = 0
         self.bytes = 0
         allowance.report_staged(0)
 
-    def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
+    def _host_tensors(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         """Return a host tensor for each shard. Buffers are reused, unless they are over twice as large as needed."""
         wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
         if self.bytes > 2 * sum(aligned(size) for _, size in wanted.values()):
@@ -106,8 +106,8 @@ class StagingBuffers:
             new_buffer = allocate_host(size)
             self._unpinned.append(new_buffer)
 
-        self._copies += 1
-        while self._unpinned and self._copies > self._unpinned_copies:
+        self._copy_count += 1
+        while self._unpinned and self._copy_count > self._unpinned_copies:
             self._buffers.append(
                 HostBuffer(self._unpinned.pop(), accelerators(shard.local for shard in shards.values()))
             )
@@ -157,9 +157,9 @@ def _copy_on_host(pairs: list[Pair], threads: int) -> None:
 
 
 def _pieces(target: torch.Tensor, source: torch.Tensor) -> Sequence[Pair]:
-    if target.nbytes <= _PIECE or not source.is_contiguous():
+    if target.nbytes <= _PIECE_BYTES or not source.is_contiguous():
         return [(target, source)]
-    step = _PIECE // target.element_size()
+    step = _PIECE_BYTES // target.element_size()
     return list(zip(torch.split(target.view(-1), step), torch.split(source.view(-1), step), strict=True))
 
 

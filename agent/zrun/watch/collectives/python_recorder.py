@@ -48,13 +48,13 @@ class Recorder:
         self._reset(rank)
         self._guard = Guard("collective recorder", self._disable)
         # The dispatcher passes groups and Works as boxed script objects. `unbox` returns the ordinary Python object.
-        self._group = ProcessGroup.unbox
-        self._work = Work.unbox
-        self._names: dict[str, int] = {}
+        self._unbox_group = ProcessGroup.unbox
+        self._unbox_work = Work.unbox
+        self._group_codes: dict[str, int] = {}
         """By group name, the number that stands for the group in the heartbeat."""
 
         key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
-        self._below = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
+        self._lower_keys = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
         """The dispatch keys after BackendSelect. Passing a call on with only these avoids entering the kernel again."""
         library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
         self._library = library  # freeing it would unregister the kernels
@@ -66,14 +66,14 @@ class Recorder:
     def begin(self, rank: RankContext) -> None:
         """Record for a new RankContext, as after a fork, or start afresh for the same one."""
         if self._pid != os.getpid():  # freeing a parent's Work would wait for threads that a fork does not have
-            self._inherited.append((self._inside, self.markers))
+            self._inherited.append((self._pending, self.markers))
         self._reset(rank)
 
     def _reset(self, rank: RankContext) -> None:
         self._rank = rank
         self._pid: int = os.getpid()
         self.markers = Markers()
-        self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
+        self._pending: dict[tuple[int, bool], deque[_PendingCollective]] = {}
         """The pending collectives, by group and by whether they are point-to-point. No queue is empty."""
         self._blind: dict[tuple[int, int], bool] = {}
         """By operator and group, whether the Work is blind."""
@@ -87,14 +87,14 @@ class Recorder:
         argument_names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
         async_index = next((index for index, name in enumerate(argument_names) if name in ASYNC_NAMES), None)
         redispatch = operator.redispatch
-        below = self._below
+        below = self._lower_keys
         guard = self._guard
 
         def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
             collective = result = None
             if not guard.disabled:
                 with guard:
-                    group = self._group(_argument(arguments, kwargs, group_index, argument_names[group_index]))
+                    group = self._unbox_group(_argument(arguments, kwargs, group_index, argument_names[group_index]))
                     is_async = True
                     if async_index is not None:
                         is_async = _argument(arguments, kwargs, async_index, argument_names[async_index])
@@ -114,7 +114,7 @@ class Recorder:
 
     def _disable(self, warning: str) -> None:
         with self._lock:
-            self._inside.clear()
+            self._pending.clear()
             if self._rank.heartbeat is not None:
                 self._rank.heartbeat.stop_recording()
         self._rank.warn(warning)
@@ -126,9 +126,9 @@ class Recorder:
             return None
 
         name = group.group_name
-        group_code = self._names.get(name)
+        group_code = self._group_codes.get(name)
         if group_code is None:
-            group_code = self._names[name] = zlib.crc32(name.encode())
+            group_code = self._group_codes[name] = zlib.crc32(name.encode())
 
         # `tensors` are the operator's arguments before its group. Each is a tensor or a nested list of tensors.
         size = _bytes_in(tensors[0])
@@ -147,12 +147,12 @@ class Recorder:
                 op, group_code, size, blocking=blocking and not on_device, on_device=on_device
             )
             collective = _PendingCollective(sequence, op, group_code, on_device=on_device)
-            self._inside.setdefault((group_code, is_point_to_point), deque()).append(collective)
+            self._pending.setdefault((group_code, is_point_to_point), deque()).append(collective)
         return collective
 
     def _on_return(self, collective: "_PendingCollective", work: Any) -> None:
         """Record that the backend has returned. `work` is None if it returned no Work or raised."""
-        work = None if work is None or collective.on_device else self._work(work)
+        work = None if work is None or collective.on_device else self._unbox_work(work)
         if work is not None:  # a synchronous call may return a boxed null Work
             kind = (collective.op, collective.group)
             if kind not in self._blind:
@@ -168,21 +168,21 @@ class Recorder:
         heartbeat = self._rank.heartbeat
         if heartbeat is None:
             return
-        for key, queue in list(self._inside.items()):
+        for key, queue in list(self._pending.items()):
             while queue and queue[0].is_over(at_boundary=at_boundary):
                 completed = queue.popleft()
                 heartbeat.leave_collective(completed.sequence)
             if not queue:
-                del self._inside[key]
+                del self._pending[key]
 
     def poll(self, at_boundary: bool) -> None:
         """Check for completed collectives, unless another thread is already doing so."""
         with self._guard:
-            if self._inside and self._lock.acquire(blocking=False):
+            if self._pending and self._lock.acquire(blocking=False):
                 try:
                     self._leave(at_boundary=at_boundary)
-                    if self._inside and self._rank.heartbeat is not None:
-                        self._rank.heartbeat.show_oldest(queue[0].sequence for queue in self._inside.values())
+                    if self._pending and self._rank.heartbeat is not None:
+                        self._rank.heartbeat.show_oldest(queue[0].sequence for queue in self._pending.values())
                 finally:
                     self._lock.release()
 

@@ -198,7 +198,7 @@ _NO_OPS: Final = frozenset({"EXTENDED_ARG", "CACHE", "NOP", "NOT_TAKEN"})
 _EXIT_FUNCTIONS: Final = (sys.exit, os._exit, os.abort)
 _HARMLESS_MODULES: Final = frozenset({"_io", "_thread"})
 """Files and locks, whose __exit__ is written in C."""
-_NEAR: Final = 8
+_MAX_WITH_DISTANCE: Final = 8
 """Instructions between a with statement's expression and the range that its handler guards."""
 
 
@@ -371,7 +371,7 @@ class FlowAnalysis:
 
         # The instruction that enters the context manager comes shortly before the range that the handler guards.
         start = self._function.number_from(min(guarded_starts))
-        for candidate in range(start - 1, max(-1, start - 1 - _NEAR), -1):
+        for candidate in range(start - 1, max(-1, start - 1 - _MAX_WITH_DISTANCE), -1):
             # Python 3.14 has COPY and LOAD_SPECIAL in place of BEFORE_WITH.
             if code[candidate].opname == "BEFORE_WITH" or (
                 code[candidate].opname == "COPY" and code[candidate + 1].opname == "LOAD_SPECIAL"

@@ -32,9 +32,9 @@ from zrun.watch.errors import failed_requests, remote
 FOUND_IN_WORKER: Final = "_zrun_outage"
 """The attribute in which a forked loader worker passes on its finding. It sees more than the traceback shows."""
 
-_STORAGE: Final = frozenset({errno.EIO, errno.ESTALE, errno.EREMOTEIO, errno.ENOTCONN, errno.ESHUTDOWN})
+_STORAGE_ERRNOS: Final = frozenset({errno.EIO, errno.ESTALE, errno.EREMOTEIO, errno.ENOTCONN, errno.ESHUTDOWN})
 """The last two are what a FUSE mount without its daemon and an evicted Lustre client return."""
-_NETWORK: Final = frozenset(
+_NETWORK_ERRNOS: Final = frozenset(
     {
         errno.ECONNABORTED,
         errno.ECONNREFUSED,
@@ -152,11 +152,11 @@ def _judge_chain(chain: list[_Facts]) -> Outage | None:
 
 
 def _judge(facts: _Facts) -> Outage | None:
-    if facts.errno in _STORAGE or (facts.errno in _NETWORK and facts.names_file):
+    if facts.errno in _STORAGE_ERRNOS or (facts.errno in _NETWORK_ERRNOS and facts.names_file):
         return Outage.STORAGE
     if _PIPE in facts.types or any(part in facts.raised_in for part in _PEER_CODE):
         return None
-    if facts.errno in _NETWORK or facts.types & _SERVER_TYPES:
+    if facts.errno in _NETWORK_ERRNOS or facts.types & _SERVER_TYPES:
         return Outage.SERVER
     return Outage.TIMEOUT if facts.types & _TIMEOUT_TYPES else None
 
@@ -230,7 +230,7 @@ def _system_errno(types: frozenset[str], number: object, message: str) -> int | 
 
     # A socket between ranks may also be "not connected" or shut down.
     is_of_peer = any(name.startswith("torch.Dist") for name in types) or "gloo" in message.lower()
-    numbers = {errno.EIO, errno.ESTALE} if is_of_peer else _STORAGE
+    numbers = {errno.EIO, errno.ESTALE} if is_of_peer else _STORAGE_ERRNOS
     return next((number for number in sorted(numbers) if os.strerror(number) in message), None)
 
 

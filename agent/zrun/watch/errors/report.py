@@ -52,7 +52,7 @@ LONGEST_TRACEBACK: Final = 64 << 10
 """In characters. A longer traceback keeps its beginning, which has the root exception, and its end."""
 
 
-_INTERRUPTIONS: Final = 20
+_MAX_REPORT_TRIES: Final = 20
 """How often a report is tried, if signal handlers keep interrupting it."""
 
 # The attributes that zrun sets on an exception.
@@ -114,7 +114,7 @@ def where(errors: list[BaseException]) -> str | None:
         if location := user_line(frames):
             return location
     non_zrun_frames = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
-    return _short(non_zrun_frames[-1]) if non_zrun_frames else None
+    return _format_location(non_zrun_frames[-1]) if non_zrun_frames else None
 
 
 def user_line(frames: list[tuple[str, int]]) -> str | None:
@@ -122,7 +122,7 @@ def user_line(frames: list[tuple[str, int]]) -> str | None:
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     users = UserCode((user_code.folder(Path(script).parent),) if script else (), _ZRUN_DIRS)
     frame = users.innermost(frames)
-    return None if frame is None else _short(frame)
+    return None if frame is None else _format_location(frame)
 
 
 def _from_worker(error: BaseException) -> remote.RemoteFailure | None:
@@ -140,7 +140,7 @@ def _remote_frames(error: BaseException) -> list[tuple[str, int]]:
     return failure.frames if failure else []
 
 
-def _short(place: tuple[str, int]) -> str:
+def _format_location(place: tuple[str, int]) -> str:
     try:
         return user_code.format_location(place, Path.cwd())
     except OSError:  # the working directory was removed
@@ -326,7 +326,7 @@ def investigate(rank: RankContext, error: BaseException) -> None:
 
 def retry_if_interrupted(callback: Callable[[], None]) -> None:
     """Run the reporting callback, and retry if a signal handler raises."""
-    for earlier_tries in range(_INTERRUPTIONS):
+    for earlier_tries in range(_MAX_REPORT_TRIES):
         with contextlib.suppress(Exception):
             if earlier_tries:  # cancel the script's timer, whose handler may keep raising
                 signal.setitimer(signal.ITIMER_REAL, 0)

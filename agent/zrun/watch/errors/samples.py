@@ -30,7 +30,7 @@ _POSTPONED: Final = "_zrun_postponed"
 _READ: Final = "_zrun_failed_read"
 _UNHOOKED: Final = "_zrun_from_unhooked_worker"
 
-_LONGEST: Final = 100
+_MAX_SAMPLE_CHARACTERS: Final = 100
 _investigating: Final = threading.RLock()
 """The watcher thread may be investigating when the main thread comes to its final report."""
 
@@ -170,7 +170,7 @@ def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
 def mark(error: BaseException, index: Any) -> None:
     """Name `index` as the sample that has raised."""
     numbers = [] if is_batch(index) else as_numbers(index)
-    vars(error)[_SAMPLE] = str(numbers[0] if numbers else index)[:_LONGEST]
+    vars(error)[_SAMPLE] = str(numbers[0] if numbers else index)[:_MAX_SAMPLE_CHARACTERS]
 
 
 def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:

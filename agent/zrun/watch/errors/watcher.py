@@ -22,8 +22,8 @@ from zrun.watch.rank.sigterm import SignalPipe
 from zrun.watch.rank.stack_dumps import StackDumper
 
 _EVERY_S: Final = 0.05
-_STOP_S: Final = 1.0
-_AGAIN_S: Final = 0.02
+_JOIN_TIMEOUT_S: Final = 1.0
+_RECHECK_S: Final = 0.02
 """The delay before a new exception is checked again. Most are handled by then."""
 
 
@@ -47,7 +47,7 @@ class Watcher:
         self._signal_pipe = term
         self._script = script
         self._stacks = stacks
-        self._main = threading.main_thread().ident or 0
+        self._main_thread_id = threading.main_thread().ident or 0
         self._last_serial = 0
         """The serial number of the exception that the previous poll saw, or 0."""
         self._fatal_serial = self._caught_serial = 0
@@ -67,7 +67,7 @@ class Watcher:
         """End the thread before Python's teardown, which would abort the process if it found the thread in C++ code."""
         self._stopping = True
         self._signal_pipe.wake()
-        self._thread.join(_STOP_S)
+        self._thread.join(_JOIN_TIMEOUT_S)
 
     def _run(self) -> None:
         rank = self._rank
@@ -95,7 +95,7 @@ class Watcher:
         return self._signal_pipe.look()
 
     def _check_exception(self) -> None:
-        error = unwinding.in_flight(self._main)
+        error = unwinding.in_flight(self._main_thread_id)
         if isinstance(error, GeneratorExit):
             return  # a generator was closed, perhaps by `break`, which may hide another exception
         if self._rank.over or self._rank.catches_errors or (error is not None and not report.is_failure(error)):
@@ -106,7 +106,7 @@ class Watcher:
         serial = 0 if error is None else report.serial_of(error)
         has_changed = serial != self._last_serial
         self._last_serial = serial
-        self._wait_s = _AGAIN_S if has_changed and serial else _EVERY_S
+        self._wait_s = _RECHECK_S if has_changed and serial else _EVERY_S
         # Act only on what two polls in a row have seen, be it an exception or its absence.
         if has_changed:
             return
@@ -127,7 +127,7 @@ class Watcher:
         position = (serial, *unwinding.position_of(error))
         if self._fatal_serial != serial and self._analyzed != position:
             self._analyzed = position
-            outcome = unwinding.predict_safely(error, self._main, self._script)
+            outcome = unwinding.predict_safely(error, self._main_thread_id, self._script)
             if outcome is Outcome.LEAVES and not self._rank.over:
                 self._fatal_serial = serial
                 report.investigate(self._rank, error)

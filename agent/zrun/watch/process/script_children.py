@@ -44,12 +44,12 @@ _WAITS: Final = {
     ("subprocess", "communicate"),
 }
 """The (module, function) of each call in which a script waits for a child."""
-_WARNING: Final = (
+_UNWATCHED_WARNING: Final = (
     "the script runs torch in child processes, so only crashes are watched while they run: steps and hangs are not. "
     "To have them watched, make the script run its training function in each rank, with RANK and WORLD_SIZE from the "
     "environment, and start no processes itself"
 )
-_NO_GROUP: Final = (
+_NO_GROUP_WARNING: Final = (
     "the script runs torch in child processes, and zrun has seen them form no process group, so only crashes are "
     "watched while they run: steps and hangs are not"
 )
@@ -92,7 +92,7 @@ class ScriptChildren:
         self._trainers: list[Proc] = []
         self._newest_worker: Worker | None = None
         self._warned = False
-        self._found_at = 0.0
+        self._trainers_found_at = 0.0
         self._next_wait_look = 0.0
 
     def poll(self, at_boundary: bool) -> None:
@@ -109,7 +109,7 @@ class ScriptChildren:
         if self._trainers:
             self._rank.raise_flag(Flag.REPLACED)
             if not earlier_trainers:
-                self._found_at = time.monotonic()
+                self._trainers_found_at = time.monotonic()
             self._warn_if_unwatched()
         elif earlier_trainers:
             # The children have ended. Their time must not count as a stall when hang detection resumes.
@@ -124,13 +124,13 @@ class ScriptChildren:
         may_join = bool(env.get(env.INVITATION))
         if may_join:
             # Children may still join a group until they have taken a step, or until JOIN_S has passed.
-            is_due = self._have_stepped() or time.monotonic() >= self._found_at + JOIN_S
+            is_due = self._have_stepped() or time.monotonic() >= self._trainers_found_at + JOIN_S
             if not is_due or has_spawned_group():
                 return
 
         self._warned = True
         self._rank.raise_flag(Flag.UNWATCHED)
-        self._rank.warn(_NO_GROUP if may_join else _WARNING)
+        self._rank.warn(_NO_GROUP_WARNING if may_join else _UNWATCHED_WARNING)
 
     def poll_wait(self, at_boundary: bool) -> None:
         """Show whether the script is blocked on its ranks, in which case it cannot give them work."""

@@ -73,9 +73,9 @@ class BackwardLoss:
         """The unscaled scalar of the last backward pass, until its update is done."""
 
         self._in_backward = False
-        self._open_at: int | None = None
+        self._calls_at_sum_start: int | None = None
         """The value of `_steps.calls` when the current sum began. None if every queued scalar has its end mark."""
-        self._update_began_at: int | None = None
+        self._calls_at_update_start: int | None = None
         """The value of `_steps.calls` when `optimizer.step()` was last entered.
 
         While the count still has this value, that call has not returned, so a backward pass comes from its closure.
@@ -110,10 +110,10 @@ class BackwardLoss:
         self._guarded(self._scalers.add, scaler)
 
     def begin_update(self, _optimizer: object) -> None:
-        self._update_began_at = self._steps.calls
+        self._calls_at_update_start = self._steps.calls
 
     def end_step(self, step: int) -> None:
-        if self._open_at is not None:
+        if self._calls_at_sum_start is not None:
             self._guarded(self._end_update, step)
 
     def poll(self, at_boundary: bool) -> None:
@@ -183,11 +183,11 @@ class BackwardLoss:
             # Many backward passes without a step suggest an optimizer that zrun cannot see.
             missing_optimizer.check(self._rank, self.passes)
 
-        if self._open_at is not None:
+        if self._calls_at_sum_start is not None:
             self._end_later_update()
         calls = self._steps.calls
-        in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure
-        if in_closure and self._open_at is not None:  # L-BFGS computes the same loss again
+        in_closure = self._calls_at_update_start == calls and not self._uses_scaler()  # a scaler allows no closure
+        if in_closure and self._calls_at_sum_start is not None:  # L-BFGS computes the same loss again
             return
 
         if not isinstance(roots, list | tuple):
@@ -198,7 +198,7 @@ class BackwardLoss:
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
                 # The step is given as 0, because only the end mark carries it.
                 self._reports.submit(0, scalars)
-                self._open_at = calls
+                self._calls_at_sum_start = calls
 
     def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the scalar to record for a root, under its name. A scaler's result is traced back to its input."""
@@ -216,12 +216,12 @@ class BackwardLoss:
 
     def _end_later_update(self) -> None:
         """End the open sum if an update has followed it without counting as a step, as a GAN's second one does."""
-        if self._open_at not in (None, self._steps.calls):
+        if self._calls_at_sum_start not in (None, self._steps.calls):
             self._end_update(self._training.step)
 
     def _end_update(self, step: int) -> None:
-        self._open_at = None
-        self._update_began_at = None
+        self._calls_at_sum_start = None
+        self._calls_at_update_start = None
         self._unscaled.clear()
         self.latest = None
         self._reports.submit(step, {})

@@ -122,13 +122,13 @@ class ReceivedBatches:
         self._rank = rank
         self._training = training_of(rank)
         self._optimizers = optimizer_steps_of(rank)
-        self._used: BatchId | None = None
-        """The id of the batch that the script works on, which combines `_parts` micro-batches."""
+        self._current_id: BatchId | None = None
+        """The id of the batch that the script works on, which combines `_micro_batch_count` micro-batches."""
         self._data = rank.part(StepData)
-        self._parts = 0
+        self._micro_batch_count = 0
         self._new_pass = ""
         """The latest pass, until the script trains on it."""
-        self._passes = 0
+        self._pass_count = 0
         self._computed: object = None
 
     @contextmanager
@@ -142,12 +142,12 @@ class ReceivedBatches:
 
     def name_pass(self, dataset: Any) -> str:
         """Return the name of a new pass in the record of batches: "[its number,dataset size,world size]"."""
-        self._passes += 1
+        self._pass_count += 1
         size = 0
         if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
             with suppress(Exception):  # with a sampler of its own, it needs no length
                 size = len(dataset)
-        self._new_pass = f"[{self._passes},{size},{self._rank.world_size}]"
+        self._new_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
         return self._new_pass
 
     def computed(self) -> object:
@@ -161,11 +161,11 @@ class ReceivedBatches:
         are only read to return a resumed loader to its position (`rereading`) are left out.
         """
         computed = self.computed()
-        is_full = self._parts >= _MAX_PARTS
+        is_full = self._micro_batch_count >= _MAX_PARTS
         ends_current_batch = not training or computed != self._computed or is_full or (ends_pass and not batches)
         if ends_current_batch:
-            self._used = None
-            self._parts = 0
+            self._current_id = None
+            self._micro_batch_count = 0
             self._data.release()
             self._computed = computed if training else None
 
@@ -173,7 +173,7 @@ class ReceivedBatches:
             batches = []
         for batch in batches:
             self._use(batch, pass_name, training=training)
-        self._rank.show_batch(self._used)
+        self._rank.show_batch(self._current_id)
 
     def skip_computation(self) -> None:
         """Keep the next batch apart from the current one, although nothing is computed between them."""
@@ -183,9 +183,9 @@ class ReceivedBatches:
         """Add a micro-batch to the current batch, and record it."""
         rank = self._rank
         # A single batch keeps its own id. Each further micro-batch is hashed together with the id so far.
-        parts = () if self._used is None else (str(self._used), batch.name)
-        self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
-        self._parts += 1
+        parts = () if self._current_id is None else (str(self._current_id), batch.name)
+        self._current_id = BatchId.of_content("+".join(parts)) if parts else batch.id
+        self._micro_batch_count += 1
         if rank.heartbeat is None:
             return
 
@@ -201,7 +201,9 @@ class ReceivedBatches:
         if batch.stream is not None:
             rank.batch_record.write(batch.name, stream=batch.stream)
         if training:
-            rank.batch_record.write(str(self._used) if parts else batch.name, parts=parts, step=step, of=pass_name)
+            rank.batch_record.write(
+                str(self._current_id) if parts else batch.name, parts=parts, step=step, of=pass_name
+            )
 
 
 class BatchNamer:
@@ -225,10 +227,10 @@ class BatchNamer:
     def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
         """Show the batch that the rank is about to load itself. A worker's is shown when the script asks for it."""
         if record.in_training_thread and not (self._rank.names_batches or record.in_workers or record.is_stream):
-            self._wait_for(iterator, record.indices)
+            self._show_awaited(iterator, record.indices)
         return indices
 
-    def _wait_for(self, iterator: Any, indices: Any) -> None:
+    def _show_awaited(self, iterator: Any, indices: Any) -> None:
         """Name the batch with these indices, keep it as `_reading`, record its samples, and show it."""
         batch = name_indexed_batch(iterator._dataset, indices)  # noqa: SLF001
         self._indices = indices
@@ -248,7 +250,7 @@ class BatchNamer:
         self._indices = None
         self._reading = None
         if record.in_workers or record.is_stream:
-            self._wait_for(iterator, record.indices)
+            self._show_awaited(iterator, record.indices)
 
         self._is_in_stream = record.is_stream
         self._data.is_reading = True
@@ -259,7 +261,7 @@ class BatchNamer:
             # zrun's seek sets the iterator's count, and so does that of a StatefulDataLoader.
             self._reading = name_stream_batch(iterator._num_yielded, content)  # noqa: SLF001
         elif record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
-            self._wait_for(iterator, record.indices)
+            self._show_awaited(iterator, record.indices)
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
             self._end(iterator, record, ends_pass=error is not None)

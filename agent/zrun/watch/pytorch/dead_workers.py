@@ -80,7 +80,7 @@ class DeadWorkers:
         self._rank = rank
         self._passes: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
         folder = spool_folder()
-        self._stacks = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
+        self._stacks_file = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
         """Remember the iterator at the first request of a pass, if it has workers."""
@@ -92,16 +92,16 @@ class DeadWorkers:
 
     def set_up_worker(self) -> Observation:
         """In a worker: put faulthandler in front of the handlers that torch installs, which still run afterwards."""
-        if self._stacks is not None:
+        if self._stacks_file is not None:
             faulthandler.disable()
             # torch installs its handlers at this point.
             yield
             self._write_stack_at_crash()
 
     def _write_stack_at_crash(self) -> None:
-        if self._stacks is not None:
+        if self._stacks_file is not None:
             with suppress(OSError):
-                faulthandler.enable(open_append(self._stacks), all_threads=False)
+                faulthandler.enable(open_append(self._stacks_file), all_threads=False)
 
     def check_at_signal(self) -> Observation:
         """Observe the check that torch makes at each SIGCHLD."""
@@ -168,10 +168,10 @@ class DeadWorkers:
 
     def _stack_of(self, worker: _Worker) -> str:
         """Return the newest stack, unless the worker has exited without a signal and so wrote none."""
-        if self._stacks is None or worker.process.exitcode > 0:
+        if self._stacks_file is None or worker.process.exitcode > 0:
             return ""
         with suppress(OSError):
-            return read_plain(self._stacks).rpartition(_STACK_HEADING)[2]
+            return read_plain(self._stacks_file).rpartition(_STACK_HEADING)[2]
         return ""
 
     def _search(self, worker: _Worker, indices: list[int]) -> int | None:

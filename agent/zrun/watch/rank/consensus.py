@@ -20,7 +20,7 @@ from zrun.watch.rank.tree import Channel, disconnect, neighbours, open_channel
 __all__ = ["Consensus", "disconnect", "is_lost_peer"]
 
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
-_Held = dict[bytes, list[int]]
+_RanksByValue = dict[bytes, list[int]]
 """Maps the JSON text of each value to the ranks that have it.
 
 The ranks are listed as the start and the stop of each consecutive run: [0, 2, 5, 6] means ranks 0, 1 and 5.
@@ -48,7 +48,7 @@ class Consensus:
         self._background = background
         self._parent, self._children = neighbours(rank, world_size) if world_size > 1 else (None, [])
         """This rank's parent in the tree, and the range of ranks in each child's subtree."""
-        self._count = 0
+        self._exchange_count = 0
         """The number of exchanges so far. Each message carries it, which exposes ranks that are out of step."""
         self._channel_number = 0
 
@@ -65,7 +65,7 @@ class Consensus:
 
     def gather(self, value: Any) -> list[Any]:
         """Every rank's value, by rank, on every rank. Ranks with equal values share one object."""
-        return _by_rank(self._exchange("gather", self._own(value), _merge), self.world_size)
+        return _by_rank(self._exchange("gather", self._own_message(value), _merge), self.world_size)
 
     def distinct(self, value: Any) -> list[tuple[Any, int]]:
         """The different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
@@ -73,7 +73,7 @@ class Consensus:
         def first_holders(messages: list[bytes]) -> bytes:
             return _pack({text: [runs[0], runs[0] + 1] for text, runs in _unpack(_merge(messages)).items()})
 
-        held = _unpack(self._exchange("distinct", self._own(value), first_holders))
+        held = _unpack(self._exchange("distinct", self._own_message(value), first_holders))
         return [(json.loads(text), runs[0]) for text, runs in held.items()]
 
     def gather_on_rank_zero(self, value: Any) -> list[Any]:
@@ -82,12 +82,12 @@ class Consensus:
         def for_rank_zero(held: bytes, ranks: range) -> bytes:
             return held if ranks.start == 0 else b""
 
-        message = self._exchange("collect", self._own(value), _merge, for_rank_zero)
+        message = self._exchange("collect", self._own_message(value), _merge, for_rank_zero)
         return _by_rank(message, self.world_size)
 
     def scatter(self, values: Sequence[Any]) -> Any:
         """This rank's item of rank 0's `values`; what the others pass is ignored. One object is encoded only once."""
-        held: _Held = {}
+        held: _RanksByValue = {}
         texts: dict[int, bytes] = {}
         for rank, value in enumerate(values if self.rank == 0 else ()):
             if id(value) not in texts:
@@ -115,11 +115,11 @@ class Consensus:
 
     def problems(self, problem: str | None) -> dict[int, str]:
         """Gather the error messages by rank. The result is empty if no rank has one."""
-        message = self._exchange("problems", b"" if problem is None else self._own(problem), _merge)
+        message = self._exchange("problems", b"" if problem is None else self._own_message(problem), _merge)
         texts = _by_rank(message, self.world_size) if message else []
         return {rank: text for rank, text in enumerate(texts) if text is not None}
 
-    def _own(self, value: Any) -> bytes:
+    def _own_message(self, value: Any) -> bytes:
         """Return the message which says that this rank has `value`."""
         return _pack({_encode(value).encode(): [self.rank, self.rank + 1]})
 
@@ -140,8 +140,8 @@ class Consensus:
         if channel is None:
             return own
 
-        self._count += 1
-        label = f"{kind} {self._count}:".encode()
+        self._exchange_count += 1
+        label = f"{kind} {self._exchange_count}:".encode()
 
         def receive(peer: int) -> bytes:
             message = channel.receive(peer)
@@ -163,7 +163,7 @@ class Consensus:
         return select(message, range(self.rank, self.rank + 1))
 
 
-def _pack(held: _Held) -> bytes:
+def _pack(held: _RanksByValue) -> bytes:
     """Encode a message, with one line for each value. JSON escapes the tabs and newlines within a value.
 
     If ranks 0 to 2 have "a" and rank 3 has "b", the lines are `[0,3]<tab>"a"` and `[3,4]<tab>"b"`.
@@ -171,7 +171,7 @@ def _pack(held: _Held) -> bytes:
     return b"\n".join(b"%b\t%b" % (_encode(runs).encode(), text) for text, runs in held.items())
 
 
-def _unpack(message: bytes) -> _Held:
+def _unpack(message: bytes) -> _RanksByValue:
     lines = [line.split(b"\t") for line in message.splitlines()]
     return dict(zip((text for _, text in lines), _parse_all(runs for runs, _ in lines), strict=True))
 
@@ -194,7 +194,7 @@ def _first(messages: list[bytes]) -> bytes:
 
 
 def _merge(messages: list[bytes]) -> bytes:
-    held: _Held = {}
+    held: _RanksByValue = {}
     for message in messages:
         for text, runs in _unpack(message).items():
             _extend(held.setdefault(text, []), runs)
@@ -203,7 +203,7 @@ def _merge(messages: list[bytes]) -> bytes:
 
 def _restrict(message: bytes, ranks: range) -> bytes:
     """Return the part of a message that concerns `ranks`."""
-    held: _Held = {}
+    held: _RanksByValue = {}
     for text, runs in _unpack(message).items():
         for start, stop in zip(runs[::2], runs[1::2], strict=True):
             if start < ranks.stop and ranks.start < stop:

@@ -79,16 +79,16 @@ class MetricRecorder:
         self._queued: deque[tuple[float, int, Mapping[str, Any]]] = deque()
         """The time, step and values of each report that is not written yet."""
         self._lock = threading.RLock()
-        self._count = 0
+        self._report_count = 0
         self._spool: tuple[int, object] | None = None
         """The descriptor of the metrics file, and that file's identity."""
         self._write_failed = False
 
         self._priority = 0
         """The highest `loss_priority` of any name so far, or 0 before the first loss."""
-        self._bad: dict[str, int] = {}
+        self._non_finite: dict[str, int] = {}
         """The watched names whose newest value is not finite, with its step."""
-        self._run: tuple[int, str, float] = (0, "", 0.0)
+        self._run_start: tuple[int, str, float] = (0, "", 0.0)
         """The step, name and value with which the current run of non-finite losses began."""
         self._run_length = 0
         self._finite_step: int | None = None
@@ -100,11 +100,11 @@ class MetricRecorder:
 
     def finite_loss(self) -> bool | None:
         """Whether the newest loss is finite, or None if there has been none."""
-        return not self._bad if self._priority else None
+        return not self._non_finite if self._priority else None
 
     def diverged_at(self) -> int | None:
         """The step since which the loss has not been finite, if this process has seen a finite one before it."""
-        return self._run[0] if self._bad and self._finite_step is not None else None
+        return self._run_start[0] if self._non_finite and self._finite_step is not None else None
 
     def record(self, step: int, values: Mapping[str, Any]) -> None:
         """Write one report."""
@@ -137,9 +137,9 @@ class MetricRecorder:
             rank.heartbeat.put_metrics(self._latest.update(newest))
 
     def _encode(self, at: float, step: int, values: Mapping[str, Any]) -> bytes:
-        self._count += 1
+        self._report_count += 1
         stored = {_encodable_name(str(name)): to_value(value) for name, value in values.items()}
-        return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._count, stored).to_line()
+        return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._report_count, stored).to_line()
 
     def _open(self, notes: RankEventWriter) -> int:
         """Return the metrics file's descriptor. Open it again if the script has closed it, and perhaps reused it."""
@@ -157,17 +157,17 @@ class MetricRecorder:
 
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
             self._priority = priority
-            self._bad = {}
+            self._non_finite = {}
         for name, value in losses.items():
             if loss_priority(name) < self._priority:
                 continue
             if not math.isfinite(value):
                 self._count_bad(step, name, value, announce=announce)
-            elif self._bad.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
-                self._bad.pop(name, None)
+            elif self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
+                self._non_finite.pop(name, None)
 
         # This report has a watched loss, and all watched losses are finite now.
-        if priority and priority == self._priority and not self._bad:
+        if priority and priority == self._priority and not self._non_finite:
             self._finite_step = step
             if self._owes_recovery:
                 self._owes_recovery = False
@@ -175,18 +175,18 @@ class MetricRecorder:
 
     def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
         """Add a non-finite loss to the current run, and announce that run if it is due."""
-        if not self._bad:
-            self._run = (step, name, value)
+        if not self._non_finite:
+            self._run_start = (step, name, value)
             self._run_length = 0
-        is_new_step = step not in self._bad.values()
-        self._bad[name] = step
+        is_new_step = step not in self._non_finite.values()
+        self._non_finite[name] = step
         self._run_length += is_new_step
 
         lasting = is_new_step and self._run_length == LASTING_STEPS
         if announce and (lasting or not self._announced):
             self._announced = True
             self._owes_recovery = True
-            first_step, name, value = self._run
+            first_step, name, value = self._run_start
             last_finite_step = self._finite_step if lasting else None
             self.rank.note(
                 RankEventKind.BAD_LOSS, step=first_step, name=name, value=str(value), lasts_after=last_finite_step

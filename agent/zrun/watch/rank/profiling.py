@@ -108,7 +108,7 @@ class Profiler:
 
     def _begin(self, request: int) -> None:
         torch = self._torch
-        with self._paused("starting the profiler"):
+        with self._switching_phase("starting the profiler"):
             if self._script_is_profiling():
                 self._answer(request, "refused", why="the script's own profiler is active")
                 return
@@ -117,7 +117,7 @@ class Profiler:
             if torch.cuda.is_initialized():
                 activities.append(torch.profiler.ProfilerActivity.CUDA)
             profile = None
-            with self._failing(request):
+            with self._answering_errors(request):
                 profile = torch.profiler.profile(activities=activities)
                 profile.__enter__()
                 self._recording = _Recording(request, profile)
@@ -141,7 +141,7 @@ class Profiler:
         if recording.ended.is_set():
             return  # the signal's handler came in between
 
-        with self._paused("writing the profile"), self._failing(recording.request):
+        with self._switching_phase("writing the profile"), self._answering_errors(recording.request):
             atexit.unregister(self._end_at_exit)
             seconds = time.monotonic() - recording.began_at
             try:
@@ -223,7 +223,7 @@ class Profiler:
         return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
 
     @contextlib.contextmanager
-    def _paused(self, name: str) -> Iterator[None]:
+    def _switching_phase(self, name: str) -> Iterator[None]:
         """Show the block as a phase of its own, unless the script has ended."""
         heartbeat = None if self._rank.over else self._rank.heartbeat
         previous_phase = self._rank.phase()
@@ -239,7 +239,7 @@ class Profiler:
                 if heartbeat is not None:
                     heartbeat.enter_phase(*previous_phase)
 
-    def _failing(self, request: int) -> Guard:
+    def _answering_errors(self, request: int) -> Guard:
         """Return a guard that turns an error into the request's answer."""
         return Guard("torch's profiler", lambda warning: self._answer(request, "failed", why=warning))
 

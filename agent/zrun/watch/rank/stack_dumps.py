@@ -58,7 +58,7 @@ class StackDumper:
         faulthandler.unregister(STUCK_SIGNAL)  # a forked rank has the script's registration
         signal.signal(STUCK_SIGNAL, signal.SIG_IGN)  # faulthandler restores this at interpreter shutdown
         faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=False, chain=False)
-        self._wanted = False
+        self._is_dump_requested = False
         self._written_at = -math.inf
 
     def arm(self) -> None:
@@ -70,14 +70,14 @@ class StackDumper:
 
     def _ask(self, _signal: int, _frame: FrameType | None) -> None:
         """Pass the request to the watcher, in case the script has replaced the wakeup pipe, as asyncio does."""
-        self._wanted = time.monotonic() - self._written_at > _DUPLICATE_WINDOW_S
+        self._is_dump_requested = time.monotonic() - self._written_at > _DUPLICATE_WINDOW_S
 
     def look(self, signals: bytes) -> None:
         """Dump all other threads if requested. The watcher calls this with the signals that it has just received."""
-        if DUMP_SIGNAL not in signals and not self._wanted:
+        if DUMP_SIGNAL not in signals and not self._is_dump_requested:
             return
         self._written_at = time.monotonic()
-        self._wanted = False
+        self._is_dump_requested = False
         _write(self._descriptor, "\n".join(_threads(threading.get_ident())))
 
 

@@ -14,7 +14,7 @@ _MAX_LISTED: Final = 64
 """The most samples that a message names."""
 _MAX_REPORTED: Final = 1024
 """A batch with more samples is reported without its indices."""
-_COMPARED: Final = 16
+_COMPARED_BATCHES: Final = 16
 """A batch is short if the latest batches of its epoch, up to this many, all have one larger size."""
 
 
@@ -31,9 +31,9 @@ class StepData:
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
         self._rank = rank
-        self._parts: list[tuple[str, int | None]] = []
+        self._micro_batches: list[tuple[str, int | None]] = []
         """The micro-batches, such as ("[4, 9]", None) for two samples, or ("", 17) for a stream's 17th batch."""
-        self._recent: deque[str] = deque(maxlen=_COMPARED)
+        self._recent: deque[str] = deque(maxlen=_COMPARED_BATCHES)
         """The samples of the epoch's latest micro-batches, for `_usual_size`."""
         self._epoch_starts: deque[int] = deque(maxlen=2)
         self._is_whole_epoch = False
@@ -58,17 +58,17 @@ class StepData:
         """Add a micro-batch, by its indices as a list in JSON, or else by its number in a stream."""
         self.is_reading = False
         self._step = step
-        self._parts.append((samples, stream_number))
+        self._micro_batches.append((samples, stream_number))
         self._recent.append(samples)
 
     def release(self) -> None:
         """Note that the script no longer trains on the micro-batches so far."""
-        self._parts = []
+        self._micro_batches = []
 
     def describe(self) -> str:
         """Return the samples of the batch, or its position in a stream."""
         indices = self._indices()
-        numbers = [number for _, number in self._parts if number is not None]
+        numbers = [number for _, number in self._micro_batches if number is not None]
         phrases = []
         if indices:
             phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
@@ -80,7 +80,7 @@ class StepData:
     def contents(self) -> BatchContents | None:
         """Describe the training batch that the script has received. Return None unless it is in that batch's step."""
         heartbeat = self._rank.heartbeat
-        if not self._parts or heartbeat is None or heartbeat.completed() >= self._step or self.is_reading:
+        if not self._micro_batches or heartbeat is None or heartbeat.completed() >= self._step or self.is_reading:
             return None
 
         indices = self._indices()
@@ -111,7 +111,7 @@ class StepData:
         )
 
     def _indices(self) -> list[Any]:
-        return [index for samples, _ in self._parts for index in json.loads(samples or "[]")]
+        return [index for samples, _ in self._micro_batches for index in json.loads(samples or "[]")]
 
     def _usual_size(self) -> int | None:
         """Return the size of the preceding batches, if they all have one size and the newest is smaller."""
