@@ -21,6 +21,7 @@ _STEP_KEYS: Final = {"step", "steps", "global_step", "global_steps", "iter", "it
 _COMPONENT: Final = re.compile(r"(model|optimizer|scheduler|scaler)(:[^/#~.]+)?|extra:[^/#~.]+")
 _DEPTH: Final = 4
 ROOT: Final = "."
+"""The key of the whole checkpoint, which may itself be a model's state dict."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,16 +56,18 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
     `mapping` has the user's choice of key for some components. Raises UsageError.
     """
     nodes = dict(_walk(source, ()))
-    listed = ", ".join([key for key in nodes if key != ROOT][:20]) or "none"
+    known_keys = ", ".join([key for key in nodes if key != ROOT][:20]) or "none"
     for name, key in mapping.items():
         if not _COMPONENT.fullmatch(name):
             hint = "use model, optimizer, scheduler, scaler, extra:NAME, or model:NAME for one of several"
             raise UsageError(f"--map: {name!r} is not a component of a Session", hint)
         if key not in nodes:
-            raise UsageError(f"--map: the source has no key {key!r}", f"its keys are: {listed}")
+            raise UsageError(f"--map: the source has no key {key!r}", f"its keys are: {known_keys}")
         kind = _kind(name)
         if kind in ("model", "optimizer") and classify(nodes[key]) != kind:
-            raise UsageError(f"--map: {key!r} is not the state dict of the {kind}", f"the source's keys are: {listed}")
+            raise UsageError(
+                f"--map: {key!r} is not the state dict of the {kind}", f"the source's keys are: {known_keys}"
+            )
 
     # A key such as `model:critic` is a name already.
     keys = {key: key for key in nodes if ":" in key and _COMPONENT.fullmatch(key) and key not in mapping.values()}
@@ -74,6 +77,7 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
         if kind in map(_kind, keys):
             continue
         candidates = [key for key, value in nodes.items() if classify(value) == kind and not _overlaps(key, keys)]
+        # Prefer a key with a usual name, such as `model` over `ema`.
         candidates = [key for key in candidates if key.rpartition(".")[2] in _MODEL_KEYS] or candidates
         if len(candidates) > 1:
             raise UsageError(
@@ -82,11 +86,12 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
         if candidates:
             keys[kind] = candidates[0]
     if "model" not in map(_kind, keys):
-        raise UsageError("the source has no state dict of a model", f"its keys are: {listed}")
+        raise UsageError("the source has no state dict of a model", f"its keys are: {known_keys}")
     keys = {name: key for name, key in keys.items() if not only_model or _kind(name) == "model"}
 
     # Whatever belongs to no component is a step counter, or is reported as left out.
     unused = [key for key in nodes if key != ROOT and not _overlaps(key, keys)]
+    # Keep `args`, but not the keys inside it, such as `args.lr`.
     outermost = [key for key in unused if key.rpartition(".")[0] not in unused]
     steps = {key: nodes[key] for key in outermost if key.rpartition(".")[2] in _STEP_KEYS and type(nodes[key]) is int}
     steps = {} if only_model else steps

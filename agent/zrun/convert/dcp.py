@@ -56,6 +56,7 @@ def write(folder: Path, state: dict[str, Any], size: int) -> None:
         try:
             save(state, storage_writer=writer, planner=_LazyPlanner())
         except CheckpointException as error:
+            # `failures` has an exception and its traceback for each rank, and this process is the only rank.
             raise error.failures[0][0] from None
 
 
@@ -89,6 +90,7 @@ class _MetadataUnpickler(pickle.Unpickler):
 def read(folder: Path) -> Any:
     """Return the nested state dict, with placeholders for its tensors. Raises CheckpointError or OSError."""
     path = folder / ".metadata"
+    # `parsing` reports an error in this block, such as a missing field, as damage to the file.
     with path.open("rb") as file, torch_files.parsing(path):
         unpickler = _MetadataUnpickler(file)
         unpickler.path = path
@@ -114,11 +116,12 @@ def _defer_tensor(folder: Path, key: str, fields: dict[str, Any], locations: dic
     shape = fields["size"]
     dtype = fields["properties"].state[0]
     shards = [chunk.state for chunk in fields["chunks"]]
-    boxes = {tuple(shard["offsets"]): shard["sizes"] for shard in shards if all(shard["sizes"])}
-    if sum(map(math.prod, boxes.values())) != math.prod(shape):
+    # A shard with a dimension of size 0 holds no data, and is left out.
+    sizes_by_offset = {tuple(shard["offsets"]): shard["sizes"] for shard in shards if all(shard["sizes"])}
+    if sum(map(math.prod, sizes_by_offset.values())) != math.prod(shape):
         raise ValueError(f"the shards of {key} do not make up the whole tensor")
 
-    chunks = [(offsets, sizes, locations[key, offsets]) for offsets, sizes in boxes.items()]
+    chunks = [(offsets, sizes, locations[key, offsets]) for offsets, sizes in sizes_by_offset.items()]
     return lazy.defer(shape, dtype, partial(_read_tensor, folder, shape, dtype, chunks))
 
 
@@ -133,6 +136,7 @@ def _restore_integer_keys(value: Any) -> Any:
 
 
 def _read_item(folder: Path, location: dict[str, Any]) -> Any:
+    """Load one chunk of a tensor, or one other value. `location` has the fields of its entry in `storage_data`."""
     path = folder / location["relative_path"]
     if path.parent != folder:
         raise CheckpointError(f"{folder} names a file outside itself: {location['relative_path']!r}")
@@ -147,7 +151,7 @@ def _read_tensor(folder: Path, shape: torch.Size, dtype: torch.dtype, chunks: li
     with torch_files.parsing(folder):
         whole = torch.zeros(shape, dtype=dtype)
         for offsets, sizes, location in chunks:
-            target = whole[tuple(slice(at, at + size) for at, size in zip(offsets, sizes, strict=True))]
+            target = whole[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]
             shard = _read_item(folder, location)
             if (shard.shape, shard.dtype) != (target.shape, dtype):
                 raise ValueError("a shard does not match the metadata")

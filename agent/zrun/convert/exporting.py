@@ -26,6 +26,8 @@ from zrun.state.tensors.reader import CheckpointReader
 
 @dataclass(frozen=True, slots=True)
 class Exported:
+    """The report of an export. `files` has each file's size, and `left_out` the optimizers that have no state dict."""
+
     step: int
     folder: str
     files: dict[str, int]
@@ -48,7 +50,7 @@ def export_checkpoint(
     if problems := check_coverage(manifest):
         raise CheckpointError(f"{folder}: {problems[0]}")
 
-    # At another world size, the reader shows the values of all ranks merged.
+    # Read as rank 0 of a world size that differs from the saved one. The reader then merges the values of all ranks.
     with CheckpointReader(folder, manifest, 0, manifest.world_size + 1) as source:
         saved = StateDicts(source)
         if kind == "hf":
@@ -56,7 +58,9 @@ def export_checkpoint(
             tensor_count = _export_pretrained(saved, target, component, config)
         else:
             components = _select(saved, component, only_model=only_model)
+            # DCP identifies an optimizer's parameters by name, and torch by number.
             states = _read(saved, components, by_name=kind == "dcp")
+            # These warnings name the frozen tensors whose data could not be found.
             saved.warnings += saved.frozen_warnings
             left_out = [name for name in components if name not in states]
             if kind == "dcp" or len(components) > 1:
@@ -88,6 +92,7 @@ def _export_pretrained(saved: StateDicts, target: Path, choice: str | None, conf
 
 def _export_states(states: dict[str, Any], target: Path, kind: str) -> int:
     """Write state dicts in the format `kind`, dcp or torch. Return the number of tensors."""
+    # Tied weights are one tensor under several names, and count once.
     sizes = {id(tensor): tensor.nbytes for tensor in tensors_in(states)}
     with new_directory(target, sum(sizes.values())) as unfinished:
         if kind == "dcp":

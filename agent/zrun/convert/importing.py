@@ -37,6 +37,8 @@ from zrun.watch.objects.shards import is_sharded
 
 @dataclass(frozen=True, slots=True)
 class Imported:
+    """The report of an import. `components` maps each to its key in the source, and `left_out` has the unused keys."""
+
     step: int
     path: str
     components: dict[str, str]
@@ -58,6 +60,7 @@ def import_checkpoint(
     step = _infer_step(contents) if step is None else step
 
     tensors: dict[str, torch.Tensor] = {}
+    # `progress` is zrun's own state of a job, which is empty for an import.
     values: dict[str, Any] = {"progress": {"run_state": {}, "quarantined": []}}
     with parsing(source):
         for component, state in contents.states.items():
@@ -80,6 +83,7 @@ def import_checkpoint(
 def _infer_step(contents: components.Components) -> int:
     """Return the step to continue after. Without an optimizer or a scheduler, the import starts a new run at 0."""
     if not any(component.startswith(("optimizer", "scheduler")) for component in contents.states):
+        # The source's step counters go unused, so report them as left out.
         contents.left_out.extend(contents.steps)
         return 0
     steps = set(contents.steps.values())
@@ -97,6 +101,7 @@ def _add_model(
     """Add a model's state dict to the `tensors` and `values` of the new checkpoint."""
     values[component] = {"aliases": {}}
     for key, value in state.items():
+        # zrun stores a module's extra state as `MODULE._extra_state`, and the root module's name is empty.
         name = f"{component}/{'._extra_state' if key == '_extra_state' else key}"
         if name.endswith("._extra_state"):
             values[name] = encode(value, name, tensors)
@@ -109,21 +114,21 @@ def _add_optimizer(
 ) -> None:
     """Add an optimizer's state dict. Its parameters keep the numbers or names that the source has for them."""
     groups = [{key: value for key, value in group.items() if key != "param_names"} for group in state["param_groups"]]
-    names = [encode(list(group["params"]), component) for group in groups]
+    parameters_by_group = [encode(list(group["params"]), component) for group in groups]
     settings = encode_settings(component, groups, tensors)
     values[component] = {
         "kind": "",
         "groups": [
             {"settings": group_settings, "names": group_names}
-            for group_settings, group_names in zip(settings, names, strict=True)
+            for group_settings, group_names in zip(settings, parameters_by_group, strict=True)
         ],
     }
 
-    remaining = dict(state.get("state", {}))
-    for key in (key for group in names for key in group if key in remaining):
+    unclaimed_states = dict(state.get("state", {}))
+    for key in (key for group in parameters_by_group for key in group if key in unclaimed_states):
         name = f"{component}/state/{key}"
-        values[name] = encode(remaining.pop(key), name, tensors)
-    if unknown := [*remaining, *state.keys() - {"state", "param_groups"}]:
+        values[name] = encode(unclaimed_states.pop(key), name, tensors)
+    if unknown := [*unclaimed_states, *state.keys() - {"state", "param_groups"}]:
         raise CheckpointError(
             f"{component} has state that belongs to none of its parameters: {unknown[0]}",
             "pass --model to import only the weights",
@@ -131,6 +136,7 @@ def _add_optimizer(
 
 
 def _write(folder: Path, step: int, tensors: dict[str, torch.Tensor], values: dict[str, Any]) -> None:
+    """Write the checkpoint as if rank 0 of a one-rank job had saved it, with each tensor whole in one chunk."""
     folder.mkdir()
     files: list[ShardFile] = []
     entries: dict[str, TensorEntry] = {}

@@ -50,10 +50,11 @@ def read(path: Path, *, only_model: bool) -> Any:
     if not only_model:
         files = [path / name for name in _BESIDE_WEIGHTS if (path / name).is_file()]
         files += [file for kind in ("optimizer", "scheduler", "extra") for file in sorted(path.glob(f"{kind}-*.pt"))]
+        # An export has written the component `optimizer:critic` as optimizer-critic.pt.
         contents |= {file.stem.replace("-", ":", 1): _read_file(file) for file in files}
-        if (trainer := path / "trainer_state.json").is_file():
-            with torch_files.parsing(trainer):
-                contents["step"] = json.loads(trainer.read_bytes())["global_step"]
+        if (trainer_state := path / "trainer_state.json").is_file():
+            with torch_files.parsing(trainer_state):
+                contents["step"] = json.loads(trainer_state.read_bytes())["global_step"]
     return contents
 
 
@@ -72,6 +73,7 @@ def _read_file(path: Path) -> Any:
     except CheckpointError as error:
         raise DamagedError(f"{path} is damaged ({error})", "copy or download it again") from error
     with torch_files.parsing(path):
+        # `defer` returns a tensor without data, which calls `_read_tensor` only when its data is needed.
         return {
             name: defer(entry.shape, dtype_of(entry.dtype, name), partial(_read_tensor, path, name, entry))
             for name, entry in entries.items()
@@ -88,6 +90,7 @@ def _read_tensor(path: Path, name: str, entry: HeaderEntry) -> torch.Tensor:
 
 
 def _read_shards(index: Path) -> dict[str, Any]:
+    """Read weights that are split over several files. The index's `weight_map` names the file of each tensor."""
     with torch_files.parsing(index):
         weight_map = json.loads(index.read_bytes())["weight_map"]
         for name in weight_map.values():

@@ -54,14 +54,14 @@ class StateDicts:
         """The names of the tensors that differ between ranks."""
         self.warnings: list[str] = []
         self.frozen_warnings: list[str] = []
-        """They name the frozen tensors that could not be found, which an adapter does not need."""
+        """Warnings about frozen tensors that were not found. An adapter's export does not need those tensors."""
 
         components = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
-        native = [
+        models_and_optimizers = [
             key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
         ]
-        self.models = [key for key in native if "aliases" in self._values[key]]
-        self.optimizers = [key for key in native if self._values[key].keys() >= {"kind", "groups"}]
+        self.models = [key for key in models_and_optimizers if "aliases" in self._values[key]]
+        self.optimizers = [key for key in models_and_optimizers if self._values[key].keys() >= {"kind", "groups"}]
         self.others = [key for key in components if key not in self.models + self.optimizers]
 
         self.stages: dict[str, list[str]] = {}
@@ -96,13 +96,14 @@ class StateDicts:
         self._check_replicas(prefix)
 
         state: dict[str, Any] = {}
-        lacking: list[str] = []
+        missing: list[str] = []
         for name in self._source.manifest.tensors:
             key = name.removeprefix(prefix)
+            # Skip the tensors of other components, the copies of single ranks, and extra state, which is added below.
             if key == name or without_rank(name) != name or "._extra_state" in key:
                 continue
             if not self._source.is_available(name):
-                lacking.append(key)
+                missing.append(key)
                 continue
             if "/" in key.rpartition(".")[2]:
                 raise NotPortableError(
@@ -122,21 +123,25 @@ class StateDicts:
                         key, item = decode(entry, partial(self._referenced, value["references"]))
                         state[f"{module}.{key}" if module else key] = item
 
-        if lacking:
+        if missing:
             sources = describe_sources(self._source.folder, self._source.manifest)
             self.frozen_warnings.append(
-                f"{len(lacking)} frozen tensors of {component} were not exported ({format_list(lacking, 3)}): the "
+                f"{len(missing)} frozen tensors of {component} were not exported ({format_list(missing, 3)}): the "
                 f"checkpoint has only their checksums, and {sources}. "
                 "Build the model as the script does, and load the export with strict=False"
             )
 
         # A tied or shared tensor was saved once. Give it its other names again.
         for variant in self._variants(component):
-            state |= {alias: state[first] for alias, first in variant["aliases"].items() if first not in lacking}
-        for alias, first in expand_shared(state, self.info(component).get("shared", {})).items():
-            state[alias] = state[first]
-        wrapper = self.info(component).get("prefix", "")
-        return {key.removeprefix(wrapper): value for key, value in state.items()}
+            state |= {
+                alias: state[saved_name]
+                for alias, saved_name in variant["aliases"].items()
+                if saved_name not in missing
+            }
+        for alias, saved_name in expand_shared(state, self.info(component).get("shared", {})).items():
+            state[alias] = state[saved_name]
+        wrapper_prefix = self.info(component).get("prefix", "")
+        return {key.removeprefix(wrapper_prefix): value for key, value in state.items()}
 
     def optimizer(self, component: str, *, by_name: bool) -> dict[str, Any]:
         """Return an optimizer's state dict.
@@ -147,21 +152,21 @@ class StateDicts:
             raise NotPortableError(f"{component} differs between ranks")
         groups = self._values[component]["groups"]
         names = [name for group in groups for name in group["names"]]
-        nested = any(key.startswith(f"{component}/inner:") for key in self._values)
-        if nested or f"custom/{component}" in self._values or not all(map(self._source.has, names)):
+        has_inner_optimizers = any(key.startswith(f"{component}/inner:") for key in self._values)
+        if has_inner_optimizers or f"custom/{component}" in self._values or not all(map(self._source.has, names)):
             raise NotPortableError(f"{component} has a state_dict() layout of its own")
 
         several_models = len({name.partition("/")[0] for name in names}) > 1
         keys = {
             name: self._parameter_name(name, several_models) if by_name else index for index, name in enumerate(names)
         }
-        saved = {key: self._values.get(f"{component}/{name}") for name, key in keys.items()}
-        if PARTITION_BOUND in saved.values():
+        encoded_states = {key: self._values.get(f"{component}/{name}") for name, key in keys.items()}
+        if PARTITION_BOUND in encoded_states.values():
             raise NotPortableError(f"{component} has state that fits only its engine's partitions")
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
             self.warnings.append(f"to load {component}, list the parameters of each group in the model's order")
 
-        state = {key: decode(value, self._tensor) for key, value in saved.items() if value is not None}
+        state = {key: decode(value, self._tensor) for key, value in encoded_states.items() if value is not None}
         return {
             "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.whole),
             "param_groups": [
@@ -184,6 +189,7 @@ class StateDicts:
         optimizers = [variant for component in self.optimizers for variant in self._variants(component)]
         trained = {name for optimizer in optimizers for group in optimizer["groups"] for name in group["names"]}
         for name in differing:
+            # Without an optimizer, nothing tells weights from buffers, so any difference counts.
             if name in trained or name.endswith((".weight", ".bias")) or not trained:
                 raise NotPortableError(
                     f"ranks hold different tensors named {name}, so they do not form one model",
@@ -201,10 +207,11 @@ class StateDicts:
         return defer(source.shape(name), source.dtype(name), partial(source.whole, name))
 
     def _referenced(self, references: dict[str, str], name: str) -> torch.Tensor:
+        """Read a tensor of a custom state. `references` gives its stored name, if it was saved under another one."""
         return self._source.whole(references.get(name, name))
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
         """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict."""
-        component, _, own = name.partition("/")
-        own = own.removeprefix(self.info(component).get("prefix", ""))
-        return f"{component.partition(':')[2] or component}.{own}" if several_models else own
+        component, _, name_in_model = name.partition("/")
+        name_in_model = name_in_model.removeprefix(self.info(component).get("prefix", ""))
+        return f"{component.partition(':')[2] or component}.{name_in_model}" if several_models else name_in_model

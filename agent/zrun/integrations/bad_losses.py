@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from zrun.restart.losses import LossMonitor
 
 _ADVICE = "return it from training_step, or call the base class's"
+"""Ends the warning that a step has reported no loss."""
 
 
 class BadLosses:
@@ -53,6 +54,7 @@ class BadLosses:
         rank = self._rank
         action = rank.settings.on_bad_loss
         is_wanted = action != "off" and not Layer.RESTART.is_disabled(rank.settings.disable_hooks)
+        # A rank has a heartbeat only under zrun. A Session checks its losses itself.
         self.active = is_wanted and rank.heartbeat is not None and not self._training.uses_session
         self.has_failed = False
         if not self.active:
@@ -92,10 +94,12 @@ class BadLosses:
             return
         deliver_losses()
         try:
+            # The job's count of completed steps does not include this one yet.
             self._monitor.check(self._training.step + 1)
         except BadLossError as error:
             self.has_failed = True
             if self._steps.obstacle is None and self._rank.settings.on_bad_loss == "skip":
+                # Name the step in the error's report, so that the coordinator can put it on the list to skip.
                 report.record_origin(self._rank, error)["batch"] = any_batch_at(self._training.step + 1)
             raise
 

@@ -46,6 +46,7 @@ class BadSteps:
         self._data = rank.part(StepData)
         self._guard = Guard("reporting a bad batch", rank.warn)
         self._skipped = frozenset(filter(names_ordinal, rank.settings.quarantined))
+        """The entries of the quarantine that name a step, such as `s000012`."""
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step."""
@@ -62,6 +63,7 @@ class BadSteps:
 
     @property
     def _can_skip(self) -> bool:
+        """Whether nothing prevents skipping, and the job's steps are the framework's, rather than a Session's."""
         return self.obstacle is None and self._training.source is StepSource.FRAMEWORK
 
     def skips(self) -> bool:
@@ -76,7 +78,8 @@ class BadSteps:
     def compute(self, passes: Callable[[], _Result], device: torch.device) -> _Result:
         """Run the `passes` of a micro-batch, and mark their exception as one that skipping the step may avoid.
 
-        A device reports its error later. So the attempt after such an error waits for it here, in the suspected steps.
+        A GPU reports its error late, perhaps in another step. So the attempt after such an error gets a range of
+        suspected steps, `sync_steps`. In these it waits for the device before and after the passes.
         """
         if not self._can_skip:
             return passes()

@@ -44,9 +44,10 @@ class LoggedValues:
         """Like `_logs`, a queue that calls its function once the device has computed the values."""
         self._hides_bad_loss = hides_bad_loss
         self._sees_steps = False
+        """A step has returned a loss, so the logged values need no watching."""
 
     def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
-        """Record one log entry. As with the framework's own loggers, only those of one rank count."""
+        """Record one log entry. As with the framework's own loggers, only one rank counts, which is `source`."""
         if self._rank.rank == source and self.observers.training.in_training_thread():
             scalars = {str(name): value for name, value in values.items() if _is_scalar(value)}
             self._logs.add(self._step(global_step), scalars)
@@ -64,7 +65,8 @@ class LoggedValues:
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start applying the rules for bad steps and losses to a training. See `BadSteps.begin`."""
-        self.observers.call_guarded(self._flush, wait=self._rank.settings.on_bad_loss != "off")  # a tuner's losses
+        # A tuner's trials may have left losses in the queue. Deliver them now, so that they do not count for step 1.
+        self.observers.call_guarded(self._flush, wait=self._rank.settings.on_bad_loss != "off")
         self.observers.call_guarded(bad_steps_of(self._rank).begin, world_size, find_obstacle)
         self.bad_losses.begin(world_size)
 

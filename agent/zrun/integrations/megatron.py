@@ -56,6 +56,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     """
     training = patches.module
     values = LoggedValues(patches, rank)
+    # This holds the loop during `train`, and is empty otherwise.
     running = list[_Loop]()
     decide_signature = inspect.signature(training.checkpoint_and_decide_exit)
     save_signature = inspect.signature(training.save_checkpoint_and_time)
@@ -64,6 +65,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     save_signature.bind(**dict.fromkeys({*decide_signature.parameters, "iteration"}))
 
     def train(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        # The guard turns an error in `_Loop` into a warning and None. Megatron then trains without zrun's loop.
         if (loop := values.observers.guard.wrap(_Loop)(rank, training)) is None:
             return original(*args, **kwargs)
         _report_stage(rank, training)
@@ -84,7 +86,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             running[0].saves.saved(save_signature.bind(*args, **kwargs).arguments)
 
     def logged(*args: Any, **kwargs: Any) -> None:
-        """The last rank is in the last pipeline stage, which has the losses."""
+        """End the step, and record the last rank's values. It is in the last pipeline stage, which has the losses."""
         arguments = log_signature.bind(*args, **kwargs).arguments
         values.observers.framework.on_step_end(arguments["iteration"])
         losses = {"loss" if name == "lm loss" else name: loss for name, loss in arguments["loss_dict"].items()}

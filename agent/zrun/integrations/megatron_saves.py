@@ -49,6 +49,7 @@ class MegatronSaves(StagedSaves):
         """Megatron's `checkpoint_and_decide_exit`, to be called with this step's `_arguments`."""
         self._arguments: dict[str, Any] = {}
         self._exits = False
+        """Megatron's own decision in this step was to exit."""
 
     def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
         """Return whether to exit. Megatron then closes its loggers and its background writer."""
@@ -57,6 +58,7 @@ class MegatronSaves(StagedSaves):
         try:
             self.requests.step_done(arguments["iteration"])
         except SystemExit as stop:
+            # After the save for a requested stop, `step_done` exits with code 0. Let Megatron end in its own way.
             if stop.code:
                 raise
             return True
@@ -114,7 +116,7 @@ class MegatronSaves(StagedSaves):
         root = self._args.save
         try:
             newest = int(Path(root, _TRACKER).read_text())
-        except (OSError, ValueError):  # there is none, or it is a release
+        except (OSError, ValueError):  # there is no tracker file, or it holds the word "release"
             newest = 0
         return {"regular": _regular_iteration(root, newest)}
 
@@ -136,12 +138,13 @@ def _regular_iteration(root: str, step: int) -> int:
     extras = extra_saves_of(current_rank())
     folder = _folder_of(root, step)
     facts = extras.facts_of(folder)
+    # `facts` outlasts its save. A folder that exists but is no longer among the extras has been written anew.
     is_extra = facts is not None and (folder in extras or not Path(folder).exists())
     return int(facts.get("regular", 0)) if facts is not None and is_extra else step
 
 
 def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
-    """For the module that writes and deletes Megatron's checkpoints."""
+    """Hook the module that writes and deletes Megatron's checkpoints."""
 
     def locate(original: Callable[..., str], /, checkpoints_path: Any, *args: Any, **kwargs: Any) -> str:
         return original(_redirected.get(str(checkpoints_path), checkpoints_path), *args, **kwargs)
@@ -150,6 +153,7 @@ def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
         """`--save-retain-interval` deletes the previous save. It means the previous regular one."""
         regular = _regular_iteration(root, step)
         if regular != step:
+            # Megatron has checked only whether the extra save may go, so repeat its checks for the regular one.
             is_retained = regular % patches.module.get_args().save_retain_interval == 0
             if is_retained or Path(_folder_of(root, regular)).is_symlink():
                 return None

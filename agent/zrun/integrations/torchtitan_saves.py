@@ -40,6 +40,7 @@ class TitanSaves(StagedSaves):
         try:
             self.requests.step_done(step)
         except SystemExit as stop:
+            # Code 0 is the exit after the save for a requested stop.
             if not stop.code:
                 self._trainer.close()  # its main function does that only for an Exception
             raise
@@ -74,6 +75,7 @@ class TitanSaves(StagedSaves):
 
     def is_writing(self) -> bool:
         future = self._manager.save_future
+        # A write that has failed counts as unfinished, so that it is never reported as being on disk.
         return future is not None and (not future.done() or future.exception() is not None)
 
     def wait(self) -> None:
@@ -81,17 +83,17 @@ class TitanSaves(StagedSaves):
 
 
 def install_retention(patches: Patches, rank: RankContext) -> None:
-    """While torchtitan applies `keep_latest_k`, the name of an extra save is not that of a checkpoint."""
+    """Hide extra saves from `keep_latest_k`: while torchtitan deletes old checkpoints, their names yield no step."""
 
     def parse_step(folder: str, original: Callable[[str], int | None], name: str) -> int | None:
         return None if f"{folder}/{name}" in extra_saves_of(rank) else original(name)
 
     def purge(original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
-        on_manager = Patches(patches.feature, patches.module)
-        on_manager.around("BaseCheckpointManager._parse_step", partial(parse_step, manager.folder), on=manager)
+        manager_patches = Patches(patches.feature, patches.module)
+        manager_patches.around("BaseCheckpointManager._parse_step", partial(parse_step, manager.folder), on=manager)
         try:
             return original(manager, *args, **kwargs)
         finally:
-            on_manager.remove()
+            manager_patches.remove()
 
     patches.around("BaseCheckpointManager._purge_stale_checkpoints", purge)

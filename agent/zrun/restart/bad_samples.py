@@ -46,37 +46,39 @@ class BadSamples:
         self._spares: dict[str, int] = {}
         """By source, a sample that this process has read."""
         self._quarantined: dict[str, dict[int, BadSample]] = {}
+        """The bad samples, by source and then by index."""
         for sample in samples_among(rank.settings.bad_samples):
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
 
     def _is_active(self) -> bool:
         if self._training.source is StepSource.SESSION:
-            self.guard.disabled = True  # it stays the source, so later reads need not ask
+            self.guard.disabled = True  # a Session stays in charge for good, so later reads need not ask
         return not (self._rank.child or self.guard.disabled)
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
+        """Observe `DataLoader.__init__`, which runs at the `yield`, and register the new loader."""
         _result, error = yield
         if error is None and self._is_active() and type(loader).__hash__ is not None:
             self._roles.add_loader(loader)
 
     # Replacing
 
-    def request(self, batches: Any, record: PassRecord, indices: Any) -> Any:
+    def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
         """Return the indices to load in the place of the sampler's."""
         if record.is_stream or not self._is_active():
             return indices
         if (evidence := record.parts.get(PassEvidence)) is None:
-            evidence = self._roles.begin_pass(batches)
+            evidence = self._roles.begin_pass(iterator)
             record.parts[PassEvidence] = evidence
         if bad := self._quarantined.get(evidence.source):
-            indices = self._replace(batches, record, indices, bad)
-            record.note_request(batches, indices)
+            indices = self._replace(iterator, record, indices, bad)
+            record.note_request(iterator, indices)
         return indices
 
-    def _replace(self, batches: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
+    def _replace(self, iterator: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
         """Return the indices of a batch, with a substitute for each one that is among the `bad` samples."""
         evidence = record.parts[PassEvidence]
-        dataset = batches._dataset
+        dataset = iterator._dataset
         numbers = samples.as_numbers(indices)
         quarantined = [bad.get(innermost_index(dataset, number)) for number in numbers]
         if not any(quarantined) or self._roles.role_of(record, evidence) is LoaderRole.EVALUATION:
@@ -87,7 +89,8 @@ class BadSamples:
         for position, sample in enumerate(quarantined):
             if sample is None:
                 continue
-            if good_positions:  # the sample before it was read without an error when it raised
+            if good_positions:
+                # Prefer the nearest good sample before the bad one: it had been read when the bad one raised.
                 new_numbers[position] = numbers[
                     max(
                         (good_position for good_position in good_positions if good_position < position),
@@ -102,7 +105,7 @@ class BadSamples:
 
     # Reporting
 
-    def read(self, batches: Any, record: PassRecord) -> Observation:
+    def read(self, iterator: Any, record: PassRecord) -> Observation:
         """Collect the evidence of what the loader is for, and report a sample that raises."""
         if not self._is_active():
             return
@@ -110,9 +113,9 @@ class BadSamples:
         _, error = yield
         evidence = record.parts.get(PassEvidence)
         if error is None or isinstance(error, StopIteration) or evidence is None:
-            self._roles.after_read(batches, record, evidence, has_batch=error is None)
+            self._roles.after_read(iterator, record, evidence, has_batch=error is None)
         elif isinstance(error, Exception) and (samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)):
-            self._report(batches, record, evidence, error)
+            self._report(iterator, record, evidence, error)
 
         # Remember a training sample that could be read, as the spare for a batch that has no other.
         if error is not None or evidence is None:
@@ -122,13 +125,16 @@ class BadSamples:
             if numbers and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
                 self._spares[evidence.source] = numbers[0]
 
-    def _report(self, batches: Any, record: PassRecord, evidence: PassEvidence, error: Exception) -> None:
-        """Attach what is known now, and again if the error is fatal, when the sample may have been found."""
+    def _report(self, iterator: Any, record: PassRecord, evidence: PassEvidence, error: Exception) -> None:
+        """Attach a description of the bad sample to the error, if its index is known.
+
+        This is repeated if the error ends the script, because the index may have been found only by then.
+        """
         role = self._roles.role_of(record, evidence)
         if role is LoaderRole.EVALUATION:
             return
         batch = samples.as_numbers(record.indices)
-        describe = self._prepare_description(batches, record, role)
+        describe = self._prepare_description(iterator, record, role)
 
         def attach(raised: BaseException, *, is_fatal: bool = True) -> None:
             if (index := samples.index_of(raised)) is not None:
@@ -137,7 +143,7 @@ class BadSamples:
         attach(error, is_fatal=False)
         samples.postpone(error, attach)
 
-    def prepare_for_dead_worker(self, batches: Any, record: PassRecord) -> DescribeRead | None:
+    def prepare_for_dead_worker(self, iterator: Any, record: PassRecord) -> DescribeRead | None:
         """Return a function that describes the sample on which a loader's worker has died, or None in an evaluation.
 
         The rank may be doing something else at that moment. So the earlier use of the pass counts before its present
@@ -151,18 +157,19 @@ class BadSamples:
             if record.is_evaluation:
                 return None
             role = LoaderRole.UNKNOWN
-        return self._prepare_description(batches, record, role)
+        return self._prepare_description(iterator, record, role)
 
-    def _prepare_description(self, batches: Any, record: PassRecord, role: LoaderRole) -> Callable[..., FailedRead]:
+    def _prepare_description(self, iterator: Any, record: PassRecord, role: LoaderRole) -> Callable[..., FailedRead]:
         """Return a function that describes a bad sample of this pass. It does not keep the iterator alive."""
         evidence = record.parts[PassEvidence]
-        dataset = batches._dataset
-        may_start_training = self._roles.may_start_training(batches, record, evidence)
+        dataset = iterator._dataset
+        may_start_training = self._roles.may_start_training(iterator, record, evidence)
 
         def describe(index: int, batch: list[int], *, is_fatal: bool = True) -> FailedRead:
             return FailedRead(
                 source=evidence.source,
                 index=innermost_index(dataset, index),
+                # Samples are read in order, so the batch's first one is readable if a later one has raised.
                 spare=batch[0] if index in batch and index != batch[0] else self._spares.get(evidence.source),
                 is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
                 is_substitute=index in evidence.substitutes,

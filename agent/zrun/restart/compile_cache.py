@@ -24,18 +24,20 @@ from zrun.watch.rank.context import RankContext
 
 _DIGEST_BYTES = hashlib.sha256().digest_size
 _RECORDED = "_new_cache_artifacts"
+"""The attribute of torch's CacheArtifactManager with the entries that it has recorded for the next bundle."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     """Wrap Inductor's entry point. torch 2.6 has no bundles."""
-    run = env.get(env.RUN_DIR)
+    run_dir = env.get(env.RUN_DIR)
     local_rank = env.get("LOCAL_RANK", "0")
-    if not run or not hasattr(torch.compiler, "save_cache_artifacts"):
+    if not run_dir or not hasattr(torch.compiler, "save_cache_artifacts"):
         return
     guard = Guard("the shared compile cache", rank.warn)
     name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
-    bundle = Bundle(Path(run, "compile-cache", name), guard)
+    bundle = Bundle(Path(run_dir, "compile-cache", name), guard)
     patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
+    # Only on the first node is a rank's number equal to its local rank.
     if str(rank.rank) == local_rank:
         rank.step_pollers.append(guard.wrap(bundle.save_if_changed))
 
@@ -62,7 +64,8 @@ class Bundle:
 
         if not self._path.exists():
             return
-        with os.fdopen(open_own(self._path), "rb") as file:  # torch unpickles the entries
+        # torch unpickles the entries, so `open_own` must refuse a file of another user.
+        with os.fdopen(open_own(self._path), "rb") as file:
             digest = file.read(_DIGEST_BYTES)
             if not _marker(digest).exists():
                 data = file.read()
@@ -82,7 +85,8 @@ class Bundle:
             return
 
         data, _ = serialized
-        if len(data) > self._stored_bytes:  # a new attempt has not met every graph yet
+        # Never replace a larger bundle: a new attempt may not have compiled every graph yet.
+        if len(data) > self._stored_bytes:
             self._stored_bytes = len(data)
             threading.Thread(target=self._guard.wrap(self._write), args=(data,), name="zrun-compile-cache").start()
 
@@ -94,7 +98,10 @@ class Bundle:
 
 
 def _serialize() -> tuple[bytes, Any] | None:
-    """Serialize a copy: after a second plain save, ours or the script's, torch would load only the newest entries."""
+    """Return torch's bundle and its description, or None. This works on a copy of the recorded entries.
+
+    After a second plain `save_cache_artifacts`, by zrun or by the script, torch would load only the newest entries.
+    """
     from torch.compiler._cache import CacheArtifactManager
 
     recorded = copy(getattr(CacheArtifactManager, _RECORDED, None))
@@ -106,7 +113,7 @@ def _serialize() -> tuple[bytes, Any] | None:
 
 
 def _marker(digest: bytes) -> Path:
-    """Exists if the local cache already has this bundle's entries."""
+    """Return the path of a file that exists if the local cache already has this bundle's entries."""
     from torch._inductor.runtime.cache_dir_utils import cache_dir
 
     return Path(cache_dir(), f"zrun-{digest.hex()}")

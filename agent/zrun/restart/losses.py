@@ -48,7 +48,8 @@ class LossMonitor:
 
     def __init__(self, context: RankContext, rank: int, world_size: int, *, advice: str = "") -> None:
         self._context = context
-        self._consensus = Consensus(rank, world_size, lasting=True)  # it must outlive a failure of zrun's saving
+        # A `lasting` connection among the ranks stays open after a failure of zrun's saving.
+        self._consensus = Consensus(rank, world_size, lasting=True)
         self._advice = advice or "call run.report(loss=…) in each step"
         self._factor = context.settings.bad_loss_factor
         self._recent_losses: deque[float] = deque(maxlen=_LOOK_BACK)
@@ -64,6 +65,7 @@ class LossMonitor:
         A NaN that precedes that update is in a weight that is not used.
         """
         self._updated: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The optimizers whose weights `check` examines: those that began healthy, and were updated in this step."""
         training_of(context).update_listeners.append(self._guard.wrap(self._before_update))
 
     def record(self, metrics: Mapping[str, Any]) -> None:
@@ -83,10 +85,13 @@ class LossMonitor:
     def check(self, step: int) -> None:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if it was bad on any."""
         problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
+        # The maximum of a flag over all ranks says whether any rank has set it.
         any_has_loss, any_has_problem = self._consensus.largest([self._loss is not None, problem is not None])
         if any_has_problem:
-            bad = _find_origins(self._consensus.problems(problem))
-            raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {self._name_ranks(bad)}")
+            problems = _find_origins(self._consensus.problems(problem))
+            raise BadLossError(
+                f"the loss of step {step} is {next(iter(problems.values()))} on {self._name_ranks(problems)}"
+            )
 
         if not self._has_warned and not any_has_loss and self._consensus.rank == 0:
             self._has_warned = True
@@ -114,6 +119,7 @@ class LossMonitor:
         return _NAN_WEIGHTS if _has_nan(weights) else None
 
     def _judge_loss(self) -> str | None:
+        """Return None for a healthy loss, or else the words that complete "the loss of step N is ..."."""
         if self._loss is None:
             return None
         if not math.isfinite(self._loss):

@@ -31,6 +31,7 @@ class ScriptLogs:
 
     def __init__(self) -> None:
         self._buffers: dict[int, weakref.ref[Any]] = {}
+        """The binary buffer of each tracked file, by its descriptor."""
         self.lock = threading.RLock()
         """Held during a flush, so that a forked child does not inherit a locked file."""
 
@@ -50,6 +51,7 @@ class ScriptLogs:
         return [buffer for buffer in alive if buffer is not None and not buffer.closed]
 
     def poll(self, at_boundary: bool) -> None:
+        """Flush the files. Only the training thread, `at_boundary` of a step or phase, waits for the lock."""
         if not self._buffers or not self.lock.acquire(blocking=at_boundary):
             return
         try:
@@ -68,6 +70,7 @@ class _Open:
 
     def __init__(self, rank: RankContext, logs: ScriptLogs, original: Callable[..., Any]) -> None:
         self._open = original
+        # `dynamo.hidden` and `dynamo.skipped` keep torch.compile from tracing zrun's code.
         self._opened = dynamo.hidden(Guard("flushing of log files", rank.warn).wrap(logs.opened))
         functools.update_wrapper(self, self._open)
         self.__module__ = "builtins"
@@ -84,6 +87,7 @@ class _Open:
         return file
 
     def __reduce__(self) -> str:
+        """Pickle this object by name, as `builtins.open`."""
         return "open"
 
 

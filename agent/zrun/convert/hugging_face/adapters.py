@@ -45,13 +45,15 @@ def add_adapters(files: Files, state: dict[str, torch.Tensor], description: dict
         raise CheckpointError(f"cannot rebuild the adapters: {type(error).__name__}: {error}", _HINT) from error
 
     exported = {id(tensor) for tensors in adapters.values() for tensor in tensors.values()}
-    left_out = [key for key in description["also_trained"] if id(state.get(prefix + key)) not in exported]
-    if foreign := [key for key in left_out if prefix + key not in base_keys.values()]:
-        raise CheckpointError(f"neither the base model nor an adapter has {format_list(foreign, 3)}", _HINT)
+    trained_outside_adapters = [
+        key for key in description["also_trained"] if id(state.get(prefix + key)) not in exported
+    ]
+    if unknown_keys := [key for key in trained_outside_adapters if prefix + key not in base_keys.values()]:
+        raise CheckpointError(f"neither the base model nor an adapter has {format_list(unknown_keys, 3)}", _HINT)
 
     # The base model is exported only if there is a `reason`, which also goes into the warning.
     source = description["base_source"]
-    reason = _find_reason_for_base(source, left_out)
+    reason = _find_reason_for_base(source, trained_outside_adapters)
     if not reason and _is_resized(model.get_base_model().config, source):
         if "quantization_config" in description["config"]:  # such a base cannot be exported
             files.warnings.append("resize the base model's embeddings as the script does, before you load the adapter")
@@ -71,8 +73,8 @@ def add_adapters(files: Files, state: dict[str, torch.Tensor], description: dict
         if reason:
             config = _without_initialization(config)
         if config.get("task_type") is None:  # AutoPeftModel has no other way to find the class
-            kind = type(model.get_base_model())
-            config["auto_mapping"] = {"base_model_class": kind.__name__, "parent_library": kind.__module__}
+            base_class = type(model.get_base_model())
+            config["auto_mapping"] = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
         folder = _folder_of(name, len(adapters))
         files.documents[folder / "adapter_config.json"] = config
         files.weights[folder / "adapter_model.safetensors"] = tensors
@@ -83,7 +85,7 @@ def _rebuild(description: dict[str, Any]) -> tuple[Any, dict[str, str]]:
     import peft
 
     base = build_empty_model(description["config"])
-    # PEFT looks there to see whether the embeddings were resized.
+    # PEFT reads the config at `name_or_path`, to see whether the embeddings were resized.
     source = description["base_source"]
     base.name_or_path = source if not _is_gone(source) else ""
     base_tensors = base.state_dict(keep_vars=True)
@@ -97,6 +99,7 @@ def _rebuild(description: dict[str, Any]) -> tuple[Any, dict[str, str]]:
         else:
             model.add_adapter(name, config)
 
+    # PEFT renames the base model's tensors but keeps the objects, so match them by identity. Tied ones match in order.
     wrapped_keys: dict[int, list[str]] = {}
     for key, tensor in model.state_dict(keep_vars=True).items():
         wrapped_keys.setdefault(id(tensor), []).append(key)
@@ -107,10 +110,11 @@ def _extract(model: Any, state: dict[str, torch.Tensor], base_keys: set[str]) ->
     """Return the tensors of each adapter's file. The base model's may be missing from `state`, or quantized."""
     import peft
 
-    outline = model.state_dict()
-    expected = {key: tensor for key, tensor in outline.items() if key not in base_keys}
-    names = set(model.peft_config)
-    saved = {key: tensor for key, tensor in state.items() if key in expected or names & set(key.split("."))}
+    empty_state = model.state_dict()
+    expected = {key: tensor for key, tensor in empty_state.items() if key not in base_keys}
+    adapter_names = set(model.peft_config)
+    # Also take unexpected keys that contain an adapter's name, so that the check reports them.
+    saved = {key: tensor for key, tensor in state.items() if key in expected or adapter_names & set(key.split("."))}
     saved = {key: tensor for key, tensor in saved.items() if key not in base_keys}
     refuse_misfits(find_misfits(saved, expected), "the adapters' config")
 
@@ -120,7 +124,7 @@ def _extract(model: Any, state: dict[str, torch.Tensor], base_keys: set[str]) ->
 
     adapters = {}
     for name in model.peft_config:
-        adapters[name] = peft.get_peft_model_state_dict(model, outline | state | saved, adapter_name=name)
+        adapters[name] = peft.get_peft_model_state_dict(model, empty_state | state | saved, adapter_name=name)
         if lacking := [key for key, tensor in adapters[name].items() if not has_data(tensor)]:
             raise CheckpointError(f"the checkpoint lacks {format_list(lacking, 3)} of adapter {name}", _HINT)
     return adapters
@@ -153,6 +157,7 @@ def _is_resized(config: Any, source: str) -> bool:
 
 
 def _is_gone(source: str) -> bool:
+    """Return whether `source` is a folder that does not exist. A relative name may be that of a model on the Hub."""
     return Path(source).is_absolute() and not Path(source).is_dir()
 
 

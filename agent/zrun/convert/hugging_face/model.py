@@ -46,28 +46,33 @@ def _dtype_fields(state: dict[str, torch.Tensor], config: dict[str, Any]) -> dic
 
     from_pretrained casts to the config's dtype, which `model.to()` does not update.
     """
-    sizes: Counter[str] = Counter()
+    elements_by_dtype: Counter[str] = Counter()
     for tensor in state.values():
         if tensor.is_floating_point() and tensor.itemsize > 1:
-            sizes[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
-    return {key: dtype for dtype, _ in sizes.most_common(1) for key in ("dtype", *config.keys() & {"torch_dtype"})}
+            elements_by_dtype[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
+    # Set `dtype`, and also its older name `torch_dtype` if the config has that. Without such weights, set neither.
+    return {
+        key: dtype
+        for dtype, _ in elements_by_dtype.most_common(1)
+        for key in ("dtype", *config.keys() & {"torch_dtype"})
+    }
 
 
 def build_empty_model(config: dict[str, Any]) -> Any:
     class_name = config["architectures"][0]
     import transformers
 
-    kind = getattr(transformers, class_name)
+    model_class = getattr(transformers, class_name)
     with torch.device("meta"):
-        return kind(kind.config_class.from_dict(json.loads(json.dumps(config))))
+        return model_class(model_class.config_class.from_dict(json.loads(json.dumps(config))))
 
 
 def _match(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:
-    """Return `state` without what loading ties or computes again. Raises CheckpointError if it is another model."""
+    """Return `state` without the tensors that loading ties or recomputes. Raises CheckpointError unless it fits."""
     refuse_misfits(find_misfits(state, model.state_dict(keep_vars=True)), type(model).__name__)
 
     tied = getattr(model, "all_tied_weights_keys", None) or {}
-    unsaved = {key for key, first in tied.items() if first in state}
+    unsaved = {key for key, source_key in tied.items() if source_key in state}
     unsaved.update(getattr(model, "_keys_to_ignore_on_save", None) or ())
     return {key: tensor for key, tensor in state.items() if key not in unsaved}
 
@@ -78,11 +83,12 @@ def find_misfits(state: dict[str, torch.Tensor], expected: dict[str, torch.Tenso
     problems += [f"{key} is unexpected" for key in state if key not in expected]
     first_names: dict[int, str] = {}
     for key, tensor in expected.items():
-        first = first_names.setdefault(id(tensor), key)
+        # Tied weights are one tensor under several keys. For any other weight, `first_name` is `key` itself.
+        first_name = first_names.setdefault(id(tensor), key)
         if key in state and state[key].shape != tensor.shape:
             problems.append(f"{key} has shape {list(state[key].shape)}, not {list(tensor.shape)}")
-        elif key in state and first in state and not equal(state[key], state[first]):
-            problems.append(f"{key} differs from {first}, but the config ties them")
+        elif key in state and first_name in state and not equal(state[key], state[first_name]):
+            problems.append(f"{key} differs from {first_name}, but the config ties them")
     return problems
 
 

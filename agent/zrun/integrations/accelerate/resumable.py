@@ -68,6 +68,7 @@ class Resumable:
     def __init__(self, accelerator: Any, folder: str | Path, *, every: int | None = None, keep: int = 2) -> None:
         if keep < 1 or (every is not None and every < 1):
             raise UsageError("Resumable: every and keep must be at least 1")
+        # Switch to the job's seed, in case zrun's scan of the script has missed that it uses this API.
         seeds.api_used()
 
         self.step = 0
@@ -140,6 +141,7 @@ class Resumable:
             self._begin_batch()
             yield batch
             self._batch += 1
+            # Accelerate sets this for the last micro-batch of an accumulation, with which the optimizer steps.
             if self._accelerator.sync_gradients:
                 self._end_step(loader, total)
             if total is not None and self.step >= total:
@@ -164,6 +166,7 @@ class Resumable:
         if requested or due or self._save_requested:
             self._save_requested = False
             self._save_now(loader)
+        # If a stop was requested, this raises SystemExit.
         self._exact.end_step(self.step, last=last)
 
     # Saves
@@ -179,6 +182,7 @@ class Resumable:
         exact = self._exact
         folder = self._folder / f"step-{self.step:06d}"
         if self._writer() and folder.exists():
+            # This step has been saved before. Rename that folder to `unusable-...`, so that the two saves do not mix.
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
@@ -202,6 +206,7 @@ class Resumable:
         for checkpoint in own_checkpoints[self._keep :]:
             path = checkpoint.path
             state = SavedState(checkpoint.step, changes=describe_added(_find_added(path)))
+            # Ask zrun's rules for deletion whether the newest checkpoint, the successor, makes this one needless.
             reason = find_reason_to_keep(state, Successor(own_checkpoints[0].step))
             if not reason:
                 shutil.rmtree(path, ignore_errors=True)
@@ -221,6 +226,7 @@ class Resumable:
             self.epoch, self._batch = chosen.seal.facts["ranks"][0]
 
         exact.take_seed(chosen, torch.initial_seed())
+        # Restore what `load_state` omits: DDP's buckets, and then the modules' flags and non-persistent buffers.
         exact.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
         models = accelerator._models  # noqa: SLF001
         optimizers = getattr(accelerator, "_optimizers", ())
@@ -233,6 +239,7 @@ class Resumable:
                 "an iterable dataset is read again up to the saved position, which is slow, and exact only if the "
                 "dataset is deterministic"
             )
+        # Tell the agent from which step and checkpoint this attempt continues.
         exact.note(chosen, self.step, total)
         self._track(lambda steps: steps.on_train_begin(self.step, total, Script.PLAIN))
 
@@ -245,8 +252,8 @@ class Resumable:
         candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
-        # Under zrun, resume only from this job's checkpoints. Without zrun, there is no job, and any in the folder will
-        # do.
+        # `choose` takes only this job's checkpoints from its first list, and any job's from the second. Without zrun
+        # there is no job, so any checkpoint in the folder will do. A `reader` verifies every byte, not only the sizes.
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
 
         if chosen.path is None and job and not settings.fresh:
@@ -269,11 +276,11 @@ def _unsealed(_: Path) -> str | None:
 def _find_added(checkpoint: Path) -> list[str]:
     """Return the files in a checkpoint that its seal does not list."""
     sealed = seal_of(checkpoint)
-    own = {seal.seal_path(checkpoint)}
+    known_paths = {seal.seal_path(checkpoint)}
     if sealed:
-        own.update(checkpoint / file.path for file in sealed.files)
+        known_paths.update(checkpoint / file.path for file in sealed.files)
     files = (path for path in checkpoint.rglob("*") if path.is_symlink() or not path.is_dir())
-    return sorted(str(path.relative_to(checkpoint)) for path in files if path not in own)
+    return sorted(str(path.relative_to(checkpoint)) for path in files if path not in known_paths)
 
 
 def _job_of(path: Path) -> str:

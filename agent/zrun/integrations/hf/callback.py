@@ -29,6 +29,7 @@ from zrun.worker.startup import seeds
 
 _FEATURE: Final = "trainer-callback"
 _LOGGED: Final = ("_tr_loss", "_globalstep_last_logged")
+"""Trainer's attributes for the loss since its last log line, and for the step of that line."""
 _HINT: Final = "choose one with resume_from_checkpoint=PATH, or move them away to start over"
 
 
@@ -55,6 +56,7 @@ class ZrunCallback(train_call.ResumingCallback):
     """
 
     def __init__(self) -> None:
+        # Switch to the job's seed, in case zrun's scan of the script has missed that it uses this API.
         seeds.api_used()
         if (train_patches := patches.acquire(_FEATURE)) is not None:
             hooks.install_resume(train_patches)
@@ -81,6 +83,10 @@ class ZrunCallback(train_call.ResumingCallback):
 
     @contextmanager
     def _resuming(self, trainer: Any, argument: Any, earlier: list[Path], *, superseded: bool) -> Iterator[str | None]:
+        """Surround `train()`, and yield the checkpoint that Trainer should load.
+
+        `argument` is the script's `resume_from_checkpoint`, and `earlier` has the checkpoints of earlier attempts.
+        """
         callbacks = trainer.callback_handler.callbacks
         callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
         callbacks.append(self)
@@ -116,12 +122,14 @@ class ZrunCallback(train_call.ResumingCallback):
         job_checkpoints = CheckpointList(
             newest_first([*in_output, *map(checkpoints.to_candidate, earlier)]), output, _HINT
         )
+        # True, or a path in the output directory, stands for the newest complete checkpoint there.
         requested = CheckpointList(in_output, output, _HINT) if argument else None
         if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
             named_path = Path(argument).absolute()
             hint = "choose another one with resume_from_checkpoint=PATH"
             requested = CheckpointList([checkpoints.to_candidate(named_path)], named_path, hint)
         find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
+        # A `reader` verifies every byte, and the other ranks only the sizes.
         return exact.choose(job_checkpoints, requested, find_defect, reader=args.should_save)
 
     def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -129,12 +137,15 @@ class ZrunCallback(train_call.ResumingCallback):
         original(*args, **kwargs)
 
     def _serve_request(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Make an extra save, unless Trainer saves this step anyway. At an epoch's end, it calls this twice."""
+        """Make an extra save for an open request, unless Trainer saves this step anyway.
+
+        At an epoch's end Trainer calls the wrapped method twice, and saves by epoch only in the second call.
+        """
         result = original(*args, **kwargs)
         trainer = self._trainer
         ends_epoch = float(trainer.state.epoch or 0).is_integer()
-        saves_next = ends_epoch and trainer.args.save_strategy == "epoch"
-        if self._exact is None or (self._owes_save and saves_next):
+        saves_in_next_call = ends_epoch and trainer.args.save_strategy == "epoch"
+        if self._exact is None or (self._owes_save and saves_in_next_call):
             return result
         step = trainer.state.global_step
         if self._owes_save:
@@ -164,10 +175,12 @@ class ZrunCallback(train_call.ResumingCallback):
         exact.take_seed(self._chosen, args.seed)
         if self._superseded:
             self._chosen = Selection(None)
+        # Restore DDP's buckets, and then the modules' flags and non-persistent buffers. `facts` is the seal's metadata.
         facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
         exact.track_models(self._chosen, lambda: [train_call.model_changes(trainer)])
         for text in checkpoints.resume_warnings(args, trainer.train_dataset):
             exact.warn(text)
+        # Tell the agent from which step and checkpoint this attempt continues.
         exact.note(self._chosen, state.global_step, state.max_steps)
         self._restore_logged(trainer, facts)
 
@@ -185,6 +198,7 @@ class ZrunCallback(train_call.ResumingCallback):
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:  # noqa: ARG002
         if self._exact is not None:
+            # `state.epoch` is a float, which rounding may leave just below a whole number.
             self._exact.begin_epoch(int((state.epoch or 0) + 1e-6), kwargs.get("train_dataloader"))
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
@@ -204,8 +218,8 @@ class ZrunCallback(train_call.ResumingCallback):
         running_loss = None
         if self._has_running_loss():
             running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
-        writer = args.should_save and not getattr(args, "save_only_model", False)
-        self._exact.saved(folder, state.global_step, running_loss, writer=writer, started_at=self._save_began)
+        writes_seal = args.should_save and not getattr(args, "save_only_model", False)
+        self._exact.saved(folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_began)
 
     def _has_running_loss(self) -> bool:
         """Return whether the trainer exposes its running loss. transformers 4 keeps it in a local variable."""

@@ -17,6 +17,7 @@ STATE: Final = "trainer_state.json"
 ADAPTER: Final = "adapter_model.safetensors"
 _UNFINISHED: Final = "checkpoint-is-incomplete.txt"
 """Trainer leaves this file in an unfinished save that SIGTERM triggered."""
+# The names under which each part may be saved. DeepSpeed keeps all three parts in its folder `global_stepN`.
 _MODELS: Final = (
     "model.safetensors",
     "model.safetensors.index.json",
@@ -52,7 +53,7 @@ def has_only_adapter(folder: Path) -> bool:
 
 
 def find_defect(folder: Path, world_size: int) -> str | None:
-    """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
+    """Return why a checkpoint is incomplete, or None. This needs none of zrun's checksums. Raises OSError."""
     present_names = [entry.name for entry in reads.list_folder(folder)]
     if _UNFINISHED in present_names:
         return "Trainer marked it as incomplete"
@@ -80,6 +81,7 @@ def _unreadable(file: Path) -> str | None:
 
 
 def _bad_json(file: Path) -> str | None:
+    """Return the defect of a JSON file, or None. An index of weights also needs all the files that it names."""
     try:
         value = json.loads(file.read_text())
         if file.name.endswith(".index.json"):

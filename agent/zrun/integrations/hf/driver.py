@@ -68,6 +68,7 @@ def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_c
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:
         with managed.guard:
+            # Tell zrun's memory budget whether Trainer's saves gather the optimizer's state on a host.
             allowance.expect_saves(in_shards=_saves_shards(trainer))
             if (obstacle := loop_state.find_obstacle(trainer) or earlier_obstacle()) is not None:
                 managed.step_aside(obstacle)
@@ -121,6 +122,7 @@ class ManagedLoop:
         self._attribute_state: AttributeState | None = None
         self._loaded = LoadedAttributes()
 
+        # How the training is loaded
         self._saved: Saved | None = None
         """Set only if this call resumes from zrun's state: its step, and what `_position` had returned."""
         self._stub: Path | None = None
@@ -135,7 +137,9 @@ class ManagedLoop:
         self.resize = TrainerResize(trainer, self._load_patches)
         self._resizer = self.resize.resizer
 
+        # The position in the data
         self._step_before_epoch = 0
+        """Trainer's step when this call entered the current epoch."""
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
         self._batches_to_skip = 0
@@ -178,8 +182,8 @@ class ManagedLoop:
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
             self._load_patches.around(f"Trainer.{name}", _nothing, on=self.trainer)
-        for names in _namespaces_with("deepspeed_load_checkpoint", self.trainer):
-            self._load_patches.around("deepspeed_load_checkpoint", _nothing, on=names)
+        for namespace in _namespaces_with("deepspeed_load_checkpoint", self.trainer):
+            self._load_patches.around("deepspeed_load_checkpoint", _nothing, on=namespace)
         self._seek_patches.around("Trainer._load_rng_state", self._skip_generators, on=self.trainer)
         return str(self._stub)
 
@@ -212,6 +216,8 @@ class ManagedLoop:
         steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
         callbacks = [*trainer.callback_handler.callbacks, trainer.control]
         steps += position["epoch"] * self._plan.steps_per_epoch
+        # Usually resize.py has derived the step from the saved number of samples. If no saved position applies, use
+        # the saved step, less the `shift` by which earlier changes of the global batch have moved it.
         if self.resize.stub_step is not None:
             self._stub_step = self.resize.stub_step
         elif self._same_batches(saved):  # a state of an earlier release
@@ -241,9 +247,9 @@ class ManagedLoop:
 
     def wrap_reads(self, wrapper: Callable[..., Any]) -> None:
         """Put the hook of `get_batch_samples` on a subclass's override too, which need not call Trainer's."""
-        kind = type(self.trainer)
-        if inspect.isfunction(inspect.getattr_static(kind, "get_batch_samples")):
-            self._read_patches.around("Trainer.get_batch_samples", wrapper, on=kind)
+        trainer_class = type(self.trainer)
+        if inspect.isfunction(inspect.getattr_static(trainer_class, "get_batch_samples")):
+            self._read_patches.around("Trainer.get_batch_samples", wrapper, on=trainer_class)
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call before the callbacks' `on_train_begin`."""
@@ -257,10 +263,10 @@ class ManagedLoop:
             return
 
         with managed.guard:
-            epoch, steps = divmod(loaded_step, self._plan.steps_per_epoch)
+            epoch, steps_into_epoch = divmod(loaded_step, self._plan.steps_per_epoch)
             self._epoch = epoch - 1
             self._batches_to_skip = (
-                0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
+                0 if trainer.args.ignore_data_skip else steps_into_epoch * trainer.args.gradient_accumulation_steps
             )
             namespaces = partial(_namespaces_with, "skip_first_batches", trainer)
             self._batches_to_skip = self.resize.correct_skip(self._batches_to_skip, self._seek_patches, namespaces)
@@ -269,11 +275,13 @@ class ManagedLoop:
             cursor = Cursor([loader], managed.guard.wrap(managed.gather))
             self._reader = EpochReader(managed.guard, loader, other_loaders, cursor)
 
+        # The adapter has Trainer write a checkpoint on request. `start` loads the state into the parts of `_collect`.
         make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
         managed.start(self._collect, trainer.state.global_step, make_adapter)
         if self._saved is not None:
             with managed.restoring():
                 self._state.restore_loss()
+                # Only rank 0 has saved the history.
                 trainer.state.log_history = managed.from_rank_zero(trainer.state.log_history)
                 self.resize.begin()
                 self._seek(self._saved)
@@ -318,6 +326,7 @@ class ManagedLoop:
             if self._attribute_state is not None:
                 self._attribute_state.training_began()
         if self._saved is not None:
+            # In a resume within an epoch, `before_read` restores them for the last time.
             self._restore_attributes(final=not self._batches_to_skip)
             self.managed.verify()
             self._evaluates_first = self.trainer.args.eval_on_start
@@ -348,6 +357,7 @@ class ManagedLoop:
             self._take_over_skipping()
             return
 
+        # Leave the skipping to Trainer. With nothing to skip, a loop like Trainer's still loads its generators.
         self._awaited_function = None if self._batches_to_skip else "_load_rng_state"
         self._reader.forget()
         if rank.rank == 0 and not self._same_batches(saved):
@@ -371,6 +381,7 @@ class ManagedLoop:
         kept_position = checkpoint_positions.load(self.managed, self.trainer.state.global_step, is_resized=is_resized)
         # A checkpoint from an epoch's end leaves nothing to skip, but its datasets may have a state.
         if kept_position is not None and kept_position["epoch"] == epoch - 1 and not self._batches_to_skip:
+            # "now" selects their state at the save, rather than at the start of that epoch.
             reader.datasets.restore(kept_position["reader"]["datasets"], "now")
         if not self._batches_to_skip:
             return
@@ -391,8 +402,8 @@ class ManagedLoop:
 
     def _take_over_skipping(self) -> None:
         self._awaited_function = "skip_first_batches"
-        for names in _namespaces_with("skip_first_batches", self.trainer):
-            self._seek_patches.around("skip_first_batches", self._skip_nothing, on=names)
+        for namespace in _namespaces_with("skip_first_batches", self.trainer):
+            self._seek_patches.around("skip_first_batches", self._skip_nothing, on=namespace)
 
     def _skip_nothing(self, _original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:
         """Stand in for `skip_first_batches`. The loader stays whole, and `_return_to_batch` moves it."""
@@ -456,6 +467,7 @@ class ManagedLoop:
                 self._restore_attributes(final=True)
                 self.managed.restore_generators()
         self._safe_point()
+        # Each `next` of this iterator calls `reader.read(iterator.__next__)`, which counts the batch.
         return map(self._reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
 
     def _return_to_batch(self, iterator: Iterator[Any]) -> None:
@@ -469,6 +481,7 @@ class ManagedLoop:
         else:
             loader = self.trainer.callback_handler.train_dataloader
             self._reader.seek()
+            # `by_index` skips batches unread. It needs one index per batch, so not Accelerate's dispatcher.
             self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
 
         if self._awaited_function is not None and self._saved is not None:
@@ -504,6 +517,7 @@ class ManagedLoop:
         """Keep the position for the checkpoint that Trainer is about to write, unless its step number tells all."""
         reader = self._reader
         with self.managed.guard:
+            # The step number is not enough if the reader tracks a stream, or if a dataset's attributes have changed.
             if self.managed.active and (reader.cursor.is_used or any(reader.datasets.survey())):
                 position = {"epoch": self._epoch, "reader": reader.state_dict()}
                 checkpoint_positions.save(self.managed, self.trainer.state.global_step, position)

@@ -73,7 +73,8 @@ _on = _Features()
 
 def install_steps(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")  # first: the last snapshot precedes it
+    # Install this before `_wrap`, whose wrapper then runs first and takes the last snapshot outside this phase.
+    observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")
     _wrap(patches)
     for event in ("on_substep_end", "on_prediction_step"):
         observers.observe(f"CallbackHandler.{event}", before=lambda *_, **__: rank.progressed())
@@ -128,7 +129,8 @@ def install_engine(patches: Patches, _rank: RankContext) -> None:
 
     _wrap(patches)
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
-    get_follower()  # an evaluation may start persistent workers before the training
+    # Install the hooks on loader workers now, because an evaluation may start persistent ones before the training.
+    get_follower()
     _on.engine = partial(driver.create, patches)
 
 
@@ -202,7 +204,7 @@ def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = N
 
 
 @contextmanager
-def _wrapping_own_step(kind: type) -> Iterator[None]:
+def _wrapping_own_step(trainer_class: type) -> Iterator[None]:
     """Put the wrapper of `training_step` on a subclass's override too, which need not call Trainer's."""
     patches = _on.patches.get("trainer-metrics")
     if patches is None or _on.training_step is None or not patches.uses("Trainer.training_step"):
@@ -210,8 +212,8 @@ def _wrapping_own_step(kind: type) -> Iterator[None]:
         return
 
     on_subclass = Patches(patches.feature)
-    if inspect.isfunction(inspect.getattr_static(kind, "training_step")):
-        on_subclass.around("Trainer.training_step", _on.training_step, on=kind)
+    if inspect.isfunction(inspect.getattr_static(trainer_class, "training_step")):
+        on_subclass.around("Trainer.training_step", _on.training_step, on=trainer_class)
     try:
         yield
     finally:
@@ -229,6 +231,7 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     values = original(trainer, *args, **kwargs)
     if (call := _call_of(trainer)) is not None:
+        # The method's arguments are the TrainingArguments and the loader.
         values = call.plan(values, args[1] if len(args) > 1 else kwargs.get("dataloader"))
     return values
 
@@ -247,6 +250,7 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     if call is not None:
         call.track_models()
     _report(_train_began, *args, **kwargs)
+    # Each event of the handler gets the TrainingArguments, the TrainerState and the TrainerControl, in this order.
     if _on.metrics is not None and args:
         _on.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, *args[:2]))
     if loop is not None:
@@ -294,6 +298,7 @@ def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: A
 
 def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
     if _on.metrics is not None and len(args) > 1:
+        # `args[1]` is the TrainerState. A bad loss raises here, before a callback can save the step.
         _on.metrics.check_step(args[1].global_step)
     _report(_step_ended, *args, **kwargs)
     return original(handler, *args, **kwargs)

@@ -82,6 +82,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
     unrestored_names = trainer_attributes.names(trainer).script - trainer_attributes.loaded
 
     def sample() -> dict[str, Any]:
+        """Return a fingerprint of each such container and model, by its name."""
         survey = trainer_attributes.find()
         values = {
             name: value for name, value in trainer_attributes.of("trainer", trainer).items() if name in unrestored_names
@@ -107,6 +108,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
 
 def _sample(parameters: Iterable[Any]) -> int:
     """Return a checksum of a few values from this rank's part of each parameter."""
+    # A DTensor has this rank's part in `to_local()`, and a parameter of DeepSpeed's ZeRO-3 in `ds_tensor`.
     shards = (
         parameter.to_local() if is_sharded(parameter) else getattr(parameter, "ds_tensor", parameter)
         for parameter in parameters
@@ -119,9 +121,10 @@ def _sample(parameters: Iterable[Any]) -> int:
 
 def find_attributes(trainer: Any) -> Attributes:
     """Return the attributes of the trainer, its state, control and arguments, its callbacks, collator and model."""
-    known = [trainer.model_wrapped, trainer.model, *second_models(trainer).values()]
-    known += [trainer.optimizer, trainer.lr_scheduler, getattr(trainer.accelerator, "scaler", None)]
-    known += [trainer.train_dataset, trainer.eval_dataset, vars(trainer).get("_tr_loss")]
+    # The search leaves out these objects, because other components save them.
+    excluded_objects = [trainer.model_wrapped, trainer.model, *second_models(trainer).values()]
+    excluded_objects += [trainer.optimizer, trainer.lr_scheduler, getattr(trainer.accelerator, "scaler", None)]
+    excluded_objects += [trainer.train_dataset, trainer.eval_dataset, vars(trainer).get("_tr_loss")]
 
     def owners() -> dict[str, Any]:
         roots = {"trainer": trainer, "collator": trainer.data_collator} | by_class(trainer.callback_handler.callbacks)
@@ -129,9 +132,9 @@ def find_attributes(trainer: Any) -> Attributes:
         return roots | parts | dict(trainer.model.named_modules(prefix="model"))
 
     # LoopState saves these, even if a subclass uses them.
-    saved = {f"trainer.{name}" for name in _COUNTERS}
-    saved |= {f"trainer.state.{field.name}" for field in dataclasses.fields(trainer.state)}
-    return Attributes(owners, known, (*LOADERS, "_load_rng_state"), saved)
+    excluded_paths = {f"trainer.{name}" for name in _COUNTERS}
+    excluded_paths |= {f"trainer.state.{field.name}" for field in dataclasses.fields(trainer.state)}
+    return Attributes(owners, excluded_objects, (*LOADERS, "_load_rng_state"), excluded_paths)
 
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> TrainingParts:
@@ -142,6 +145,7 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
     model = trainer.model_wrapped
     optimizer = trainer.optimizer
     scheduler = trainer.lr_scheduler
+    # For layer-wise optimizers, Trainer holds only a stand-in, such as LayerWiseDummyOptimizer.
     if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
         raise ValueError("the optimizer runs inside the backward pass")
 
@@ -170,8 +174,9 @@ class LoopState:
         self._loss: torch.Tensor | None = None
         """The loss since the last log line."""
         self._restored_loss: torch.Tensor | None = None
+        """The saved value of `_loss`, until `follow_loss` has added it to Trainer's tensor."""
         self._total_loss: float | None = None
-        """The loss up to that line."""
+        """The loss up to the last log line."""
         self._history = log_history.HistoryEncoder()
         self._arguments: dict[str, dict[str, Any]] = {}
         """What the script has given to each callback that exports its state."""
@@ -253,6 +258,7 @@ class LoopState:
             self.follow_loss(vars(self._trainer)["_tr_loss"])
 
     def _exporters(self) -> dict[str, Callable[[], Any]]:
+        """Return the `state` method of each callback that has one. It returns `{"args": ..., "attributes": ...}`."""
         callbacks = by_class(self._trainer.callback_handler.callbacks).items()
         return {
             name: callback.state for name, callback in callbacks if callable(getattr(type(callback), "state", None))

@@ -39,8 +39,10 @@ class TrainerResize:
         """None if no position was saved, or if the data's length has changed without a resize."""
         self._trainer = trainer
         self._loading = loading
+        """Takes the hooks that last only while Trainer loads its checkpoint."""
         self._from_checkpoint = False
         self._has_stub = False
+        """`_insert_stub` has replaced Trainer's step, so `end_loading` must put the real one back."""
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
         """Prepare for Trainer's own checkpoint. `record` is the position that zrun has noted for it, if any."""
@@ -55,28 +57,29 @@ class TrainerResize:
         """Compute the position in the present batches, and the `stub_step` that stands for it."""
         args = self._trainer.args
         accumulation = args.gradient_accumulation_steps
-        length = length_of(loader)
-        if length is not None and math.ceil(length / accumulation) != plan.steps_per_epoch:
-            length = plan.steps_per_epoch * accumulation  # older versions drop the last, partial step
+        epoch_batches = length_of(loader)
+        if epoch_batches is not None and math.ceil(epoch_batches / accumulation) != plan.steps_per_epoch:
+            epoch_batches = plan.steps_per_epoch * accumulation  # older versions drop the last, partial step
 
-        batching = dealing.describe(loader, args.world_size, accumulation, length)
+        batching = dealing.describe(loader, args.world_size, accumulation, epoch_batches)
         position = self.resizer.plan(batching, args.max_steps if args.max_steps > 0 else None)
         saved = self.resizer.saved
-        if saved is None or (not self.resizer.is_resized and saved.batching.length != length):
+        if saved is None or (not self.resizer.is_resized and saved.batching.length != epoch_batches):
             return
 
-        steps = batching.steps_for(position.batches)
-        if length is None:  # Trainer takes max_steps for the epoch's length, which must hold the remaining steps
-            steps = min(steps, position.planned_step)
-        self.stub_step = position.epoch * plan.steps_per_epoch + steps
+        steps_into_epoch = batching.steps_for(position.batches)
+        if epoch_batches is None:  # Trainer takes max_steps for the epoch's length, which must hold the remaining steps
+            steps_into_epoch = min(steps_into_epoch, position.planned_step)
+        self.stub_step = position.epoch * plan.steps_per_epoch + steps_into_epoch
 
     def adapt(self, plan: Plan) -> Plan:
         """Return the plan with the real last step, and with enough epochs to reach it."""
         position = self.resizer.position
         epochs = plan.epochs
         if self.stub_step is not None and position.limit is not None:
-            last_stub = self.stub_step + plan.max_steps - position.planned_step
-            epochs = max(epochs, math.ceil(last_stub / plan.steps_per_epoch))
+            # This is where the training would end if it counted its remaining steps from the stub step.
+            last_stub_step = self.stub_step + plan.max_steps - position.planned_step
+            epochs = max(epochs, math.ceil(last_stub_step / plan.steps_per_epoch))
         return Plan(epochs, plan.steps_per_epoch, plan.max_steps + position.shift)
 
     def _insert_stub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -88,6 +91,7 @@ class TrainerResize:
         return result
 
     def _load_scheduler(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Show the resizer the scheduler as the script has built it, before the saved state overwrites that."""
         self.resizer.note_schedulers([self._trainer.lr_scheduler])
         return original(*args, **kwargs)
 
@@ -100,12 +104,14 @@ class TrainerResize:
             for name in vars(trainer).keys() & {"_globalstep_last_logged", "_initial_global_step"}:
                 setattr(trainer, name, position.step)
         elif self._from_checkpoint and self.stub_step not in (None, position.step):
+            # A stub step was needed, but this trainer never called the method that `_insert_stub` wraps.
             current_rank().report_risk(
                 Risk.INEXACT_RESUME,
                 f"{type(trainer).__name__} loads its checkpoint in its own way, and may repeat or omit samples",
                 "Keep the global batch, or resume from zrun's own state.",
             )
         elif not self._from_checkpoint and self.resizer.saved is not None:
+            # zrun's own state is about to overwrite the scheduler. See `_load_scheduler`.
             self.resizer.note_schedulers([trainer.lr_scheduler])
 
     def correct_skip(self, skip: int, patches: Patches, namespaces: Callable[[], Iterable[Any]]) -> int:
@@ -118,8 +124,8 @@ class TrainerResize:
         if self.stub_step is None or not 0 < skip < position.batches:
             return skip
         if self._from_checkpoint:
-            for names in namespaces():
-                patches.around("skip_first_batches", self._skip_to_position, on=names)
+            for namespace in namespaces():
+                patches.around("skip_first_batches", self._skip_to_position, on=namespace)
         return position.batches
 
     def _skip_to_position(self, original: Callable[..., Any], dataloader: Any, *_: Any, **__: Any) -> Any:

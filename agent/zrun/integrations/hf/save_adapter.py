@@ -28,7 +28,7 @@ class TrainerSaves(StagedSaves):
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         args = trainer.args
-        # With `enable_jit_checkpoint`, Trainer's own signal handler saves for this signal.
+        # With `enable_jit_checkpoint`, Trainer's own handler saves at a stop signal, so no extra save is needed.
         handler_saves = getattr(args, "enable_jit_checkpoint", False) and sigterm.awaited_signal(current_rank())
         self.enabled = args.save_strategy != "no" and not handler_saves and trainer.hp_search_backend is None
 
@@ -46,6 +46,7 @@ class TrainerSaves(StagedSaves):
             torch.save(args, path / _ARGUMENTS)
 
     def published(self) -> None:
+        """Call the callbacks' `on_save`, now that the folder has its final name."""
         trainer = self._trainer
         trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
@@ -78,10 +79,10 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
     """
     state = trainer.state
     best_step = getattr(state, "best_global_step", None)
-    is_rewritten = best_step == state.global_step
-    is_extra = best_step and not is_rewritten and _is_extra_save(trainer, best_step)
+    is_saving_best_step = best_step == state.global_step
+    best_is_extra_save = best_step and not is_saving_best_step and _is_extra_save(trainer, best_step)
     # There is nothing to do unless an extra save is being written (staged) now, or is that of the best step.
-    if not best_step or (staging.current() is None and not is_extra):
+    if not best_step or (staging.current() is None and not best_is_extra_save):
         yield
         return
 
@@ -92,12 +93,12 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
         state.best_model_checkpoint = best_checkpoint  # the rotation follows
         return save(*args, **kwargs)
 
-    on_state = Patches(patches.feature, patches.module)
-    on_state.around("TrainerState.save_to_json", save_state, on=state)
+    state_patches = Patches(patches.feature, patches.module)
+    state_patches.around("TrainerState.save_to_json", save_state, on=state)
     try:
         yield
     finally:
-        on_state.remove()
+        state_patches.remove()
         state.best_model_checkpoint = best_checkpoint
 
 

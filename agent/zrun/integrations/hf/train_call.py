@@ -76,6 +76,7 @@ class TrainCall:
         self._epochs: int | None = None
         """The real number of epochs, if `plan` or a restore leaves another in Trainer's state."""
         self._restores_state = False
+        # If zrun has renamed the output folder for the set-up, wait for all ranks: FrameworkCheckpoints moves it back.
         await_set_ups(trainer.args.world_size)
         is_leader = is_on("trainer-resume") and getattr(trainer.args, "process_index", 0) == 0
         self._checkpoints = FrameworkCheckpoints(self._describe, _format(trainer.args.world_size), leader=is_leader)
@@ -127,26 +128,27 @@ class TrainCall:
                 sealed=callback is not None,
                 requested=self._list_requested,
             )
-        own_state = None if self.loop is None else self.loop.prepare_load(source.state)
+        position_folder = None if self.loop is None else self.loop.prepare_load(source.state)
 
         resume = source.checkpoint or self._requested
         if callback is not None:
             earlier = self._checkpoints.paths
-            resuming = callback._resuming(trainer, resume, earlier, superseded=own_state is not None)  # noqa: SLF001 - hidden from the user
+            resuming = callback._resuming(trainer, resume, earlier, superseded=position_folder is not None)  # noqa: SLF001 - hidden from the user
             resume = stack.enter_context(resuming)
         elif source.is_of_job:
             restore_callback_states(trainer)
-        if own_state is not None:
+        if position_folder is not None:
             self._restores_state = True
-            return own_state
+            return position_folder
 
         if isinstance(resume, str):
             self._checkpoints.report_omissions(resume)
             if source.is_of_job or callback is not None:
-                samples = find_samples(self._checkpoints, resume, trainer.args.world_size)
+                data_position = find_samples(self._checkpoints, resume, trainer.args.world_size)
                 if self.loop is not None:
-                    self.loop.resize.expect_checkpoint(samples)
+                    self.loop.resize.expect_checkpoint(data_position)
             if current_rank().attempt > 1 and is_on("checkpoint-lookups"):
+                # Failing storage can make a file seem absent, and Trainer would then resume without it. Raise instead.
                 stack.enter_context(strict_lookups.until_first_step(current_rank(), resume))
         self._resume = resume
         return resume
@@ -163,8 +165,8 @@ class TrainCall:
     def adapter_checkpoint(self) -> Path | None:
         """Return the checkpoint if it has only an adapter of `add_adapter`, which Trainer saves but cannot load."""
         trainer = self.trainer
-        is_in_place = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
-        if not isinstance(self._resume, str) or not is_in_place or current_rank().attempt < 2:
+        has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
+        if not isinstance(self._resume, str) or not has_injected_adapter or current_rank().attempt < 2:
             return None
         folder = Path(self._resume)
         return folder if checkpoints.has_only_adapter(folder) else None
@@ -199,6 +201,7 @@ class TrainCall:
 
         if is_finished or self._restores_state:
             self._epochs = plan.epochs
+        # The first of Trainer's values is the number of epochs.
         return (0 if is_finished else plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
@@ -225,11 +228,12 @@ class TrainCall:
 
 
 def _format(world_size: int) -> Format:
-    """Describe Trainer's checkpoints. It tolerates a missing RNG state."""
+    """Describe Trainer's checkpoints. Trainer can still load one that lacks only the RNG states."""
     return Format(
         "Trainer",
         checkpoints.to_candidate,
         functools.partial(checkpoints.find_defect, world_size=world_size),
+        # For a world size of 0, `find_defect` requires no rank's RNG file.
         is_usable=lambda folder: checkpoints.find_defect(folder, 0) is None,
         last_file=checkpoints.STATE,
     )
@@ -255,6 +259,7 @@ def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
     if state["global_step"] >= max_steps:
         return True
 
+    # The training is also finished if early stopping had used up its patience by this checkpoint.
     stops_early = any(type(callback).__name__ == _EARLY_STOPPING for callback in trainer.callback_handler.callbacks)
     if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
         return False

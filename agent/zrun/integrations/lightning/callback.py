@@ -94,11 +94,13 @@ class Fit:
             named_path = Path(argument).absolute()
             folders = checkpoints.checkpoint_dirs(self.trainer)
             is_in_checkpoint_folder = named_path.resolve().parent in {folder.resolve() for folder in folders}
+            # A path in a checkpoint folder stands for the newest complete checkpoint in those folders.
             if is_in_checkpoint_folder:
                 candidates = checkpoints.list_checkpoints(folders)
             else:
                 candidates = [checkpoints.to_candidate(named_path)]
             requested = CheckpointList(candidates, named_path, "choose another one with fit(ckpt_path=PATH)")
+        # A `reader` verifies every byte, and the other ranks only the sizes.
         return self.exact.choose(
             job_checkpoints, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero
         )
@@ -124,6 +126,7 @@ class Fit:
         for text in _resume_warnings(loaders, batches_done):
             self.exact.warn(text)
         if not all(map(has_state_dict, loaders)):
+            # Create the iterator again, in this epoch's order. Within `skipping`, it passes over the trained batches.
             loop._combined_loader.reset()  # noqa: SLF001
             checkpoints.set_sampler_epoch(loaders, self._epoch())
             self.exact.begin_epoch(self._epoch())
@@ -151,6 +154,7 @@ class Fit:
     def train_begins(self) -> None:
         trainer = self.trainer
         exact = self.exact
+        # Restore DDP's buckets. `note` then tells the agent from which step and checkpoint this attempt continues.
         exact.begin(self._chosen, ddp_of(trainer.strategy.model))
         if not self._call.own_state:
             exact.note(self._chosen, trainer.global_step, None)
@@ -177,6 +181,7 @@ class Fit:
             return  # gradient accumulation, or the last step, which needs no stop
         if self.exact.is_requested():
             self.exact.save_for_request(SealedSaves(trainer), trainer.global_step)
+        # If a stop was requested, this may raise SystemExit.
         self.exact.end_step(trainer.global_step)
 
     def _save(
@@ -192,9 +197,10 @@ class Fit:
         return result
 
     def _seal(self, path: Path, started_at: float) -> None:
-        writer = self.trainer.is_global_zero
-        self.exact.saved(path, self.trainer.global_step, writer=writer, started_at=started_at)
-        if writer:
+        writes_seal = self.trainer.is_global_zero
+        self.exact.saved(path, self.trainer.global_step, writer=writes_seal, started_at=started_at)
+        if writes_seal:
+            # Lightning's rotation deletes a checkpoint, but not the files that zrun has put beside it.
             seal.remove_orphans(path.parent)
             rank_files.remove_orphans(path.parent)
 

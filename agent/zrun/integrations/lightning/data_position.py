@@ -23,7 +23,7 @@ from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
-"""EpochReader sets the generators before its last reads, so the epoch must have been started by then."""
+"""EpochReader reads this many batches before the saved position again, so it can skip only if more were trained."""
 _DEFAULT_EPOCHS: Final = 1000
 """Lightning sets this limit if the script sets none."""
 
@@ -50,7 +50,8 @@ class DataPosition:
         self._trainer = trainer
         self._managed = managed
         self._guard = managed.guard
-        get_follower()  # the sanity check may start persistent workers before the training's loader exists
+        # Install the hooks on loader workers now: the sanity check may start some before the training's loader exists.
+        get_follower()
         self._others = OtherLoaders(self._validation_loaders)
         self._reader = EpochReader(self._guard, None)
         self._at_first_read: dict[str, Any] | None = None
@@ -84,11 +85,11 @@ class DataPosition:
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop.val_loop
         if needed and loop._combined_loader is None:
-            reloaded = loop._last_val_dl_reload_epoch
+            last_reload_epoch = loop._last_val_dl_reload_epoch
             trainer.validating = True
             loop.setup_data()
             trainer.training = True
-            loop._last_val_dl_reload_epoch = reloaded
+            loop._last_val_dl_reload_epoch = last_reload_epoch
         return {str(number): loader for number, loader in enumerate(getattr(loop._combined_loader, "flattened", ()))}
 
     def owns(self, fetcher: Any) -> bool:
@@ -123,7 +124,10 @@ class DataPosition:
         indices: list[int] = []
 
         def fetch() -> Any:
-            """The reader compares only the batch, because skipping does not advance the indices."""
+            """Split the fetcher's `(batch, batch_idx, dataloader_idx)`, and return the batch.
+
+            The reader must compare only the batch, because skipping does not advance the indices.
+            """
             fetched = original()
             indices[:] = fetched[1:]
             return fetched[0]
@@ -184,6 +188,7 @@ class DataPosition:
         if seeder is None or not (batches or self.loaders[0].num_workers):
             return
         with seeder.skipping(batches):
+            # `iter` makes the fetcher create its loader's iterator, which here passes over the first batches unread.
             iter(self._fetcher)
         self._fetcher.fetched = batches
         self._reader.batches = batches
@@ -204,13 +209,14 @@ class DataPosition:
         if saved["batching"] == [trainer.world_size, loop.max_batches]:
             return
 
-        current = loop.epoch_loop.batch_progress.current
+        counters = loop.epoch_loop.batch_progress.current
         saved_length = saved["batching"][1]
         batches_done = 0
         if max(saved_length, loop.max_batches) < float("inf"):  # an epoch without a length begins again
-            batches_done = current.ready * loop.max_batches // saved_length
+            batches_done = counters.ready * loop.max_batches // saved_length
         batches_done -= batches_done % trainer.accumulate_grad_batches
-        vars(current).update(dict.fromkeys(vars(current), batches_done))
+        # Set all of Lightning's counters of the epoch's batches, from `ready` to `completed`.
+        vars(counters).update(dict.fromkeys(vars(counters), batches_done))
         saved |= {"moved": batches_done, "own": None, "fetched": None}
         current_rank().report_risk(
             Risk.INEXACT_RESUME,
@@ -254,6 +260,7 @@ class DataPosition:
         if self._is_indexed() and batches > _ALWAYS_REREAD:
             self._reader.replay(self._skipping_batches(), by_index=True)
         else:
+            # With `may_give_up`, the reader stops rereading once it sees that the stream has another order now.
             self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
 
     def _ends_with_stream(self) -> bool:
@@ -276,8 +283,8 @@ class DataPosition:
     def _is_indexed(self) -> bool:
         """Return whether there is one plain loader of a map-style dataset, whose sampler can skip without reading."""
         first, *others = self.loaders
-        same_passes = isinstance(first, DataLoader) and type(first).__iter__ is DataLoader.__iter__
-        is_plain = type(first) is DataLoader or (same_passes and self._reader.knows_workers)
+        has_plain_iter = isinstance(first, DataLoader) and type(first).__iter__ is DataLoader.__iter__
+        is_plain = type(first) is DataLoader or (has_plain_iter and self._reader.knows_workers)
         return not others and is_plain and not isinstance(first.dataset, IterableDataset)
 
     def _skipping_batches(self) -> Iterator[Any]:
@@ -285,6 +292,8 @@ class DataPosition:
         yield from self._batches()
 
     def _batches(self) -> Iterator[Any]:
+        """Start the epoch now, and return its batches without their indices."""
+        # A `for` loop over the fetcher would call `iter` again, and so start the epoch twice. Hence `map(next, ...)`.
         fetcher = iter(self._fetcher)
         if self._at_first_read is not None and not self._reader.batches:
             rng.apply(self._at_first_read)

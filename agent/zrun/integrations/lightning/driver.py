@@ -78,11 +78,13 @@ def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: An
         if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
         if method is DataPosition.begin_epoch and loop.data.owns(fetcher):
+            # zrun has stepped aside. An earlier seek in a stream must not affect the epoch that begins now.
             loop.data.end_pass()
     return original(fetcher)
 
 
 def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Write Lightning's checkpoint. If the disk is full and zrun can free some of its own space, write it again."""
     return room.retrying(partial(original, *args, **kwargs))
 
 
@@ -93,6 +95,7 @@ def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> 
     managed = ManagedTraining(files, trainer.world_size)
     if managed.active:
         with managed.guard:
+            # Tell zrun's memory budget whether Lightning's saves gather the optimizer's state on a host.
             allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
             if (obstacle := _find_obstacle(trainer)) is None:
                 return ManagedLoop(trainer, managed, files, has_callback=has_callback)
@@ -147,6 +150,7 @@ class ManagedLoop:
         self.managed = managed
         self.data = DataPosition(trainer, managed)
         self.before_restore: Callable[[], None] | None = None
+        """Set by ZrunCallback, which starts tracking the model before zrun's state changes it."""
         self.facts: dict[str, Any] = {}
         """What ZrunCallback wants saved with the position, which is its seed."""
 
@@ -183,6 +187,7 @@ class ManagedLoop:
         self._saved = saved
         self.facts = saved.position["facts"]
         self._resize.resizer.load(saved.position.get("samples"), saved.step)
+        # Hold back the report that the training has begun, until its step is restored.
         progress.restoring.add(id(self.trainer))
 
     def close(self) -> None:
@@ -199,8 +204,8 @@ class ManagedLoop:
         trainer = self.trainer
         if self._saved is not None or self._started or trainer.ckpt_path is None:
             return original()
-        known = [trainer.lightning_module]
-        with self._loaded.watching(partial(find_attributes, trainer, [], known), self.managed.guard):
+        saved_elsewhere = [trainer.lightning_module]
+        with self._loaded.watching(partial(find_attributes, trainer, [], saved_elsewhere), self.managed.guard):
             return original()
 
     def load_training(self, original: Callable[[], Any]) -> Any:
@@ -230,6 +235,7 @@ class ManagedLoop:
             self.before_restore()
         if self._saved is not None:
             self._resize.note_schedulers()
+        # The adapter has Lightning write a checkpoint on request. `start` loads the state into the parts of `_collect`.
         make_adapter = None if self._has_callback else partial(LightningSaves, trainer)
         self.managed.start(self._collect, trainer.global_step, make_adapter)
 
@@ -242,6 +248,7 @@ class ManagedLoop:
         else:
             with self.managed.guard:
                 self._resize.begin()
+                # A change of the global batch has moved the last step, so report the new total.
                 if self._resize.resizer.position.shift:
                     progress.report_training(trainer)
         self._started = True
@@ -265,6 +272,7 @@ class ManagedLoop:
         return TrainingParts(model, optimizers, schedulers, trainer.precision_plugin, extras, attribute_state)
 
     def _restore_loop(self, *, finished: bool) -> None:
+        """Put the loop before the saved epoch. If the saved training is `finished`, complete the restore at once."""
         self._state.restore_counters()
         self._state.restore_metrics()
         self._hooks.restore(final=finished, finished=finished)
@@ -313,6 +321,7 @@ class ManagedLoop:
         return result
 
     def _return_to_safe_point(self) -> None:
+        """Complete the resume. The state is applied again, because the start of the epoch has changed it."""
         self._saved = None
         with self.managed.restoring():
             self._state.restore_counters()

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from zrun.integrations.lightning.driver import ManagedLoop
 
 _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "gradient_clip_val", "limit_train_batches")
+"""The trainer's settings that are recorded with a call of `fit`, and compared in a later attempt."""
 
 
 @dataclass
@@ -99,9 +100,9 @@ def _restore(
 
     # Lightning saves neither the generators nor the loader's position. ZrunCallback makes up for both.
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
-    files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
+    checkpoint_format = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
     fit.checkpoints = FrameworkCheckpoints(
-        lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero
+        lambda: _describe(trainer, checkpoint_path), checkpoint_format, leader=trainer.is_global_zero
     )
     fit.requested = checkpoint_path
     if is_on("lightning-engine"):
@@ -110,6 +111,7 @@ def _restore(
         fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
 
     managed = None if fit.loop is None else fit.loop.managed
+    # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.
     source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
     if fit.loop is not None and source.state is not None:
         fit.loop.resume_at(source.state)
@@ -148,7 +150,8 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
         return original(trainer, filepath, *args, **kwargs)
     remote = is_remote(filepath)
     path = filepath if remote else Path(filepath).absolute()
-    lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)  # a script may save to a temporary one
+    # Only a `lasting` save makes zrun's extra saves needless. Elsewhere, the script may be writing a temporary file.
+    lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)
     with fit.checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):
         return original(trainer, filepath, *args, **kwargs)
 
@@ -158,6 +161,7 @@ def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *
 
     Lightning spares only the checkpoint that it has loaded, and after a restart that is not the starting one.
     """
+    # `previous` is the checkpoint that Lightning is about to delete.
     arguments = dict(zip(("trainer", "previous"), args, strict=False)) | kwargs
     fit_checkpoints = fit_of(arguments.get("trainer")).checkpoints
     is_start = fit_checkpoints is not None and Path(arguments["previous"]).resolve() in fit_checkpoints.starting_points
@@ -196,6 +200,7 @@ def model_changes(trainer: Any) -> ModelChanges:
 def _describe(trainer: Any, requested: Any) -> Call:
     """Describe this call of `fit`, so that a later attempt can recognize it."""
     module = trainer.lightning_module
+    # A logger takes a new version number at each start, so that number must not identify the call.
     directory = re.sub(r"/version_\d+/", "/version_N/", str(checkpoints.search_dirs(trainer)[0]))
     rates = [
         value for name in ("lr", "learning_rate") if isinstance(value := getattr(module.hparams, name, None), float)

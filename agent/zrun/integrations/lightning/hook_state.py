@@ -21,19 +21,22 @@ _LIGHTNINGS_OWN: Final = frozenset(
 
 
 def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attributes:
-    """Return the attributes of the module, data module, callbacks and collators, and of the trainer and its state."""
+    """Return the attributes of the module, data module, callbacks and collators, and of the trainer and its state.
+
+    The search leaves out the `known` objects, such as the optimizers, and the data. Other components save those.
+    """
     collators = [getattr(loader, "collate_fn", None) for loader in loaders]
 
     def owners() -> dict[str, Any]:
-        _, *modules = trainer.lightning_module.named_modules(prefix="module")
+        _, *submodules = trainer.lightning_module.named_modules(prefix="module")
         roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
-        return by_class(roots) | dict(modules) | {"trainer": trainer, "trainer.state": trainer.state}
+        return by_class(roots) | dict(submodules) | {"trainer": trainer, "trainer.state": trainer.state}
 
-    data = [getattr(loader, "dataset", None) for loader in loaders]
-    # A DataLoader is known by its class. Listing it would keep its persistent workers alive after a reload.
+    datasets = [getattr(loader, "dataset", None) for loader in loaders]
+    # A DataLoader is left out by its class. Listing it would keep its persistent workers alive after a reload.
     other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
     return Attributes(
-        owners, [*known, *other_loaders, *data], ["on_load_checkpoint"], _LIGHTNINGS_OWN, knows_metrics=True
+        owners, [*known, *other_loaders, *datasets], ["on_load_checkpoint"], _LIGHTNINGS_OWN, knows_metrics=True
     )
 
 
@@ -49,6 +52,8 @@ class HookState:
         self._trainer = trainer
         self._saved: dict[str, Any] = {}
         attributes = find_attributes(trainer, loaders, known)
+        # `data` names the data module, whose unchanged tensors are not saved: they may be this rank's part of the data.
+        # `restores_state_dicts` says that Lightning's own checkpoint restores each object's `state_dict()`.
         self.attribute_state = AttributeState(
             attributes, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
         )
@@ -71,6 +76,8 @@ class HookState:
 
         If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
         """
+        # These loaded records are edited in place, and `apply` then puts them into the objects. A callback's record is
+        # like {"state": {"best_model_path": ..., ...}}.
         records = self.attribute_state.restored
         self._convert_old_format()
 
@@ -83,7 +90,12 @@ class HookState:
         self.attribute_state.apply(final=final, quiet=finished)
 
     def _convert_old_format(self) -> None:
-        """Hand AttributeState the two entries that this class had saved itself in earlier releases."""
+        """Turn the two entries that this class had saved in earlier releases into records of AttributeState.
+
+        exported[name] = state                 becomes   name.SELF: {"state": state}
+        changed[name]["values"][key] = value   becomes   name.key:  {"tensors": value, "on_cpu": ...}
+        key in changed[name]["created"]        becomes   name.key:  {"omitted": ""}, which a start hook creates again
+        """
         records = self.attribute_state.restored
         for name, state in self._saved.pop("exported", {}).items():
             records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}

@@ -85,7 +85,7 @@ class LoopState:
         }
 
     def zrun_copies_later(self, _name: str) -> bool:
-        """`restore_metrics` copies every tensor."""
+        """Tell zrun's loading that no tensor needs to be on the device yet, because `restore_metrics` copies each."""
         return True
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -125,6 +125,7 @@ class LoopState:
             if saved.get("metric_forms", {}).get(name, form) == form:
                 for key, value in values.items():
                     setattr(metric, key, value)
+                # Drop the result that torchmetrics has cached.
                 metric._computed = None
             elif values["_update_count"]:
                 current_rank().report_risk(
@@ -140,12 +141,13 @@ class LoopState:
         epoch_loop = self._trainer.fit_loop.epoch_loop
         for key in self._unmerged.keys() & epoch_loop._results.keys():
             entry = epoch_loop._results[key]
-            (value, count) = self._unmerged.pop(key)
+            (value, batch_size_sum) = self._unmerged.pop(key)
             value = value.to(entry.value.device)
-            is_extreme = entry.meta.is_max_reduction or entry.meta.is_min_reduction
-            entry.value = entry.meta.reduce_fx(value, entry.value) if is_extreme else value + entry.value
-            if count is not None:
-                entry.cumulated_batch_size = count.to(value.device) + entry.cumulated_batch_size
+            is_min_or_max = entry.meta.is_max_reduction or entry.meta.is_min_reduction
+            entry.value = entry.meta.reduce_fx(value, entry.value) if is_min_or_max else value + entry.value
+            if batch_size_sum is not None:
+                entry.cumulated_batch_size = batch_size_sum.to(value.device) + entry.cumulated_batch_size
+        # At the epoch's end, drop the sums that were not logged again. They must not go into the next epoch.
         if epoch_loop._num_ready_batches_reached():
             self._unmerged = {}
 

@@ -38,7 +38,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def before_read(loop: Any, *_: Any, **__: Any) -> None:
         observers.framework.on_step_begin(loop.trainer.global_step + 1)
 
-    # driver.py is installed later, so the previous step's safe point comes first.
+    # driver.py wraps this method later, and so runs first: it ends the previous step before this begins the next.
     observers.observe("_TrainingEpochLoop.advance", before=before_read)
 
 
@@ -53,7 +53,7 @@ class _Progress:
         self._phases: list[tuple[Phase, str]] = []
         """The phase before each evaluation in progress. They nest, because a sanity check runs a validation."""
         self._callbacks: dict[int, Any] = {}
-        """By the id of each trainer that is inside a hook, the list that it had when that began."""
+        """By the id of each trainer that is inside a hook: its list of callbacks when the outermost hook began."""
         guard = observers.guard
         self._handlers: dict[str, Callable[[Any], None]] = {
             "on_train_start": self._begin_training,
@@ -65,6 +65,7 @@ class _Progress:
         }
 
     def dispatch(self, original: Callable[..., Any], /, trainer: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
+        """Wrap the function by which Lightning calls a hook of all callbacks, and run zrun's handler first."""
         is_outermost = id(trainer) not in self._callbacks
         is_trial = self._callbacks.setdefault(id(trainer), trainer.callbacks) is not trainer.callbacks
         try:
@@ -78,15 +79,16 @@ class _Progress:
     def _begin_training(self, trainer: Any) -> None:
         if id(trainer) not in restoring:
             self._observers.call_guarded(report_training, trainer)
-        for values in _metrics:
-            values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
+        for logged_values in _metrics:
+            logged_values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
 
     def _begin_batch(self, trainer: Any) -> None:
         self._observers.framework.on_step_begin(trainer.global_step + 1)
 
     def _end_batch(self, trainer: Any) -> None:
-        for values in _metrics:
-            values.check_step(trainer.global_step)
+        for logged_values in _metrics:
+            # This applies `data.on_bad_loss`, and raises before a callback can save a bad step.
+            logged_values.check_step(trainer.global_step)
         self._observers.call_guarded(self._observers.framework.on_step_end, trainer.global_step)
 
     def _begin_evaluation(self, _trainer: Any) -> None:
@@ -111,13 +113,13 @@ def _total(trainer: Any) -> int | None:
 
 def install_metrics(patches: Patches, rank: RankContext) -> None:
     """Record what Lightning passes to its loggers, even if it has none, and watch the loss of each step."""
-    values = LoggedValues(patches, rank)
+    logged_values = LoggedValues(patches, rank)
 
     def logged(connector: Any, metrics: Any, *_: Any, **__: Any) -> None:
-        values.log(connector.trainer.global_step, metrics)
+        logged_values.log(connector.trainer.global_step, metrics)
 
-    values.observers.observe("_LoggerConnector.log_metrics", after=logged)
-    values.observers.observe("_LoggerConnector.teardown", after=values.finish)
-    values.watch_steps("Strategy.training_step", lambda strategy: strategy.lightning_module.global_step)
-    _metrics[:] = [values]
+    logged_values.observers.observe("_LoggerConnector.log_metrics", after=logged)
+    logged_values.observers.observe("_LoggerConnector.teardown", after=logged_values.finish)
+    logged_values.watch_steps("Strategy.training_step", lambda strategy: strategy.lightning_module.global_step)
+    _metrics[:] = [logged_values]
     skipped_steps.install(patches, rank)

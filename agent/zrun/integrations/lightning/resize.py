@@ -58,6 +58,7 @@ class FitResize:
         self._trainer = trainer
         self._data = data
         self._extra_steps = 0
+        """How much zrun has added to the script's `max_steps`. It may be negative."""
         self._planned_steps: int | None = None
         """The length of the training as the script computes it, without the shift. None if it has no end."""
         self._epoch = -1
@@ -105,6 +106,7 @@ class FitResize:
         self._extra_steps = steps
 
     def _describe_batching(self) -> Batching:
+        """Describe how an epoch's samples are divided among ranks, batches and steps."""
         trainer = self._trainer
         loaders = self._data.loaders
         loader = loaders[0] if len(loaders) == 1 else None
@@ -178,9 +180,10 @@ class FitResize:
         has_missed_reads = trainer.global_step > self._step_before_batch + len(trainer.optimizers)
         if self._epoch < 0 or has_missed_reads:
             return None
-        described = (self._epoch, trainer.accumulate_grad_batches)
-        if described != self._described:
-            self._described = described
+        epoch_and_accumulation = (self._epoch, trainer.accumulate_grad_batches)
+        # The loader or the accumulation may change between epochs, and the resizer must count with the present ones.
+        if epoch_and_accumulation != self._described:
+            self._described = epoch_and_accumulation
             self.resizer.follow(self._describe_batching())
 
         batch_progress = trainer.fit_loop.epoch_loop.batch_progress

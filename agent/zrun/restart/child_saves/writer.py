@@ -60,6 +60,7 @@ class _Writer:
         self._ledger = Ledger(Path(training.node_dir), training.attempt, training.rank)
         self._ledger.listeners.append(self._tell_rank)
         self._waiting: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_MAX_WAITING_ENTRIES)
+        """The ledger events and their fields that are held back until the save has all that it `_needs`."""
         self._step = 0
         self._holds = Holds(0)
         """The parts of the training state that the current save holds so far."""
@@ -76,8 +77,9 @@ class _Writer:
         holds = file_types.contents_of(value, self._shapes)
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
             self.has_saved_weights = True
-            if follower := patches.acquire("child-files"):
-                follower.listen(self._guard.wrap(self._audit))
+            # From now on, also follow this process's other writes, renames and removals.
+            if file_hooks := patches.acquire("child-files"):
+                file_hooks.listen(self._guard.wrap(self._audit))
         if holds:
             self._preserve(path, in_place=True)
         if self._has_loaded_weights and not self._continues_series(path, holds):
@@ -92,6 +94,7 @@ class _Writer:
 
         kind = file_types.kind_of_value(value, path)
         fields = {"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()}
+        # The file is not from the script's set-up. It has no save id, which marks it as saved in the background.
         self._waiting.append(("written", fields | {"setup": False, "save": None}))
         if self._needs in self._holds:
             self._enter_files()
@@ -120,6 +123,7 @@ class _Writer:
         self._needs = Holds(0) if self._is_followed else Holds.WEIGHTS
 
     def _step_of(self, value: object) -> int:
+        """Return the step of the saved value: that of the fork if it was inherited, or else the rank's present one."""
         tracker = hooks.installed()
         is_first_save = not self._holds
         if tracker is not None and tracker.resumption.stepped and is_first_save and not _was_sent(value):
@@ -143,6 +147,7 @@ class _Writer:
         return saves.pattern(path) in series
 
     def _ranks_save_weights(self) -> bool:
+        """Return whether the ranks themselves save weights, other than in a file that is named as the best."""
         for entry in self._written():
             path = Path(entry["path"])
             has_weights = Holds.WEIGHTS in Holds(entry.get("holds") or 0) or path.suffix in _WEIGHT_FORMATS
@@ -184,6 +189,7 @@ class _Writer:
         return {path: file for path, file in history.replay(entries).items() if file.attempt < attempt}
 
     def _preserve(self, path: Path, *, in_place: bool) -> None:
+        """Keep an earlier attempt's file that is about to be destroyed. `in_place` means by writing into it."""
         self._is_busy = True
         try:
             file = self._unloaded_files.pop(path, None)
@@ -200,7 +206,7 @@ _writers: dict[int, _Writer] = {}
 
 
 def _was_sent(value: object) -> bool:
-    """Whether it has come through a queue, which moves tensors to shared memory."""
+    """Return whether the value has come through a queue, which moves tensors to shared memory."""
     return any(digests.is_dense(leaf) and leaf.is_shared() for leaf in digests.leaves(value))
 
 
@@ -233,6 +239,7 @@ def _find_writer(guard: Guard) -> _Writer | None:
 
     # Under the start method forkserver, the system's parent is the server.
     parent = sys.modules["multiprocessing"].parent_process()
+    # A rank that trains leaves a description of its training under its pid.
     training = description.read(os.getppid()) or (parent and description.read(parent.pid))
     if not training or not training.shapes or not Path(training.heartbeat).exists():
         return None

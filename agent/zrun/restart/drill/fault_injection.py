@@ -23,7 +23,7 @@ from zrun.watch.rank.context import RankContext
 
 EXIT_CODE: Final = 7
 SLOW_STEPS: Final = 60
-"""A straggler is reported after 50 steps."""
+"""How many steps the fault `slow` lasts. It must exceed the 50 steps after which a straggler is reported."""
 _SLOW_AT_LEAST_S: Final = 0.05
 _TOO_MUCH: Final = 1 << 60
 """More bytes than any address space holds, so the allocation fails at once without using memory."""
@@ -69,6 +69,7 @@ class FaultInjector:
         self._lasting_outages = [
             fault
             for fault in own_faults
+            # `fired_in` returns the attempt in which the fault has fired, or 0.
             if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
         ]
         """The storage outages that fired in the previous attempt. They fire again, as a real outage would last."""
@@ -113,7 +114,10 @@ class FaultInjector:
                 raise ValueError(f"injected fault: batch {batch} cannot be read")
 
     def saving(self, point: str) -> None:
-        """Fail the first save requested at or after the scheduled step, in the middle of a file."""
+        """Fail the first save requested at or after the scheduled step, in the middle of a file.
+
+        zrun's save calls this at named points: "copy" when it takes the state, and "write" while it writes a file.
+        """
         if point == "copy" and self._disk_faults and self._completed() >= self._disk_faults[0].step:
             self._save_fails = self._disk_faults.pop(0)
         elif point == "write" and self._save_fails is not None:
@@ -140,6 +144,7 @@ class FaultInjector:
         match fault.kind:
             case "slow":
                 self._slow_until = step + SLOW_STEPS - 1
+                # Sleeping for the duration of a step makes this rank take twice as long.
                 self._slow_s = max(_SLOW_AT_LEAST_S, self._step_s)
                 time.sleep(self._slow_s)
 

@@ -47,10 +47,12 @@ class Trace:
         """What to add to the rank's step numbers, if the script has resumed in a way that zrun did not see."""
         self._drill = drill
         self._rank = rank
+
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
         self._updates: list[tuple[bool, Any]] = []
         """The current step's updates so far: whether each may complete the step, and its optimizer."""
+
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
         self._state_guard = Guard("the drill's digest of the state before an update", rank.warn)
@@ -58,6 +60,7 @@ class Trace:
         """By model, the names of its tensors that the trace already has."""
         self._unreadable_count = 0
         """How many unreadable tensors and modules the trace has named."""
+
         self._last_step = drill.last_step
         """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
         self._completed = 0
@@ -79,14 +82,14 @@ class Trace:
     def _record_state(self, optimizer: Any) -> None:
         """Record an optimizer's state, once per step. The first update that may end the step adds the weights."""
         # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
-        is_trial = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
-        if is_capturing() or is_trial or any(optimizer is earlier for _, earlier in self._updates):
+        only_creates_state = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
+        if is_capturing() or only_creates_state or any(optimizer is earlier for _, earlier in self._updates):
             return
 
         completes = optimizer_steps_of(self._rank).may_complete_step(optimizer)
-        is_first = completes and not any(earlier_completes for earlier_completes, _ in self._updates)
+        adds_weights = completes and not any(earlier_completes for earlier_completes, _ in self._updates)
         self._updates.append((completes, optimizer))
-        state = digest_parameters(self._weights.take().values()) if is_first else {}
+        state = digest_parameters(self._weights.take().values()) if adds_weights else {}
         state |= self._digest_optimizers(only=optimizer)
         self._write({"before": training_of(self._rank).step + 1, "state": state})
 
@@ -99,12 +102,12 @@ class Trace:
         both cases.
         """
         digests = {}
-        turns: Counter[bool] = Counter()
+        update_counts: Counter[bool] = Counter()
         for completes, optimizer in self._updates:
-            turns[completes] += 1
-            turn = f" ({'update' if completes else OTHER_UPDATE} {turns[completes]})"
+            update_counts[completes] += 1
+            suffix = f" ({'update' if completes else OTHER_UPDATE} {update_counts[completes]})"
             if only is None or optimizer is only:
-                name = f"state of {type(optimizer).__name__}{turn}"
+                name = f"state of {type(optimizer).__name__}{suffix}"
                 digests[name.removesuffix(" (update 1)")] = digest_state(optimizer)
         return digests
 
@@ -127,6 +130,7 @@ class Trace:
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed
         if counts_from_start_again and not session:
+            # The script may have resumed by itself. Its weights then show which step of the baseline this really is.
             self.offset = self._find_in_baseline(weights) - 1
         self._completed = step + self.offset
 
@@ -157,7 +161,8 @@ class Trace:
         self._rates = []
         self._updates = []
         self._write(record.to_line() | line)
-        if self._drill.steps and self._completed > self._last_step:  # its update was not seen
+        # Usually `record_update` stops the rank before this step. It has not if zrun did not see the step's update.
+        if self._drill.steps and self._completed > self._last_step:
             self._wait_for_stop()
 
     def _take_weights(self, step: int) -> dict[str, ModelDigest]:
@@ -192,6 +197,7 @@ class Trace:
         self._write({"waits": True})
         while True:
             with suppress(KeyboardInterrupt):
+                # Report progress, so that the wait is not taken for a hang.
                 self._rank.progressed()
                 time.sleep(0.1)
 

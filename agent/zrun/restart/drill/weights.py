@@ -21,7 +21,7 @@ from zrun.restart.models.module import index_module
 from zrun.restart.verify import live_objects
 
 _SEARCH_SHARE: Final = 0.1
-"""The share of the time that may go to looking for modules that the script has created since."""
+"""The share of the time that may go to searching for newly created modules."""
 
 
 class ModelDigest(NamedTuple):
@@ -83,11 +83,11 @@ class AllWeights:
             self.unread.add(f"{name} ({type(error).__name__})")
 
     def _search(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         gc.collect()  # or a discarded model would be found in one run only
-        compiled = torch.fx.GraphModule
-        self._models = [weakref.ref(model) for model in live_objects.models() if not isinstance(model, compiled)]
-        self._search_at = began + (time.monotonic() - began) / _SEARCH_SHARE
+        compiled_graph = torch.fx.GraphModule
+        self._models = [weakref.ref(model) for model in live_objects.models() if not isinstance(model, compiled_graph)]
+        self._search_at = started_at + (time.monotonic() - started_at) / _SEARCH_SHARE
 
     def _without_repeats(self) -> Iterator[_Model]:
         """Yield each tensor once, with the largest model that has it."""
@@ -101,6 +101,7 @@ class AllWeights:
 
         models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))
         seen: set[int] = set()
+        # The last entry gets the optimizers' parameters that belong to no module.
         for label, tensors, buffers in (*models, _Model(OUTSIDE_MODULES, optimized)):
             if unseen_tensors := {name: tensor for name, tensor in tensors.items() if id(tensor) not in seen}:
                 seen.update(map(id, unseen_tensors.values()))
@@ -152,14 +153,21 @@ def _join(sums: Iterable[str]) -> str:
 
 
 def _describe(module: Any, trained: set[int]) -> _Model:
+    """Return a module's label and tensors. `trained` has the ids of the optimizers' parameters.
+
+    Under an engine such as DeepSpeed, the engine's flat partitions replace the parameters that have `segments` in them.
+    A model that has an engine, and so `adapters`, always counts as trained.
+    """
     index = index_module(module)
     tensors: dict[str, Any] = {
         name: parameter for name, parameter in index.parameters.items() if id(parameter) not in index.segments
     }
     tensors |= {f"partition {number}": partition.tensor for number, partition in enumerate(index.partitions)}
     is_trained = bool(index.adapters) or not trained.isdisjoint(map(id, index.parameters.values()))
-    kind = type(index.modules[""]).__name__
-    return _Model(kind if is_trained else f"{UNTRAINED}{kind}", tensors | index.buffers, index.buffers.keys())
+    class_name = type(index.modules[""]).__name__
+    return _Model(
+        class_name if is_trained else f"{UNTRAINED}{class_name}", tensors | index.buffers, index.buffers.keys()
+    )
 
 
 def _plain_parts(name: str, tensor: Any) -> Iterator[tuple[str, torch.Tensor | None]]:

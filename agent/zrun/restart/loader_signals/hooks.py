@@ -1,5 +1,8 @@
 """Starts a loader's processes with SIGTERM blocked, has them shield themselves, and marks the rank's own SIGTERM.
 
+A SIGTERM for all of a job's processes must not end the loader's workers while the rank still needs their batches. So
+they get a *shield* (shield.py), with which they ignore SIGTERM unless the rank sends END_SIGNAL along with it.
+
 A forked process is set up by a fork handler. Any other is set up as it unpickles its Process object.
 """
 
@@ -53,6 +56,7 @@ class _PickledCode:
 
 def install(patches: Patches, rank: RankContext) -> None:
     patches.around("BaseProcess.start", _start)
+    # This listens to Python's audit event for `os.kill`.
     patches.listen(Guard("ending a loader's workers", rank.warn).wrap(_before_kill))
     os.register_at_fork(after_in_child=_after_fork)
 
@@ -86,11 +90,13 @@ def _after_fork() -> None:
     _starting.set_up = None  # the process never returns from `start`, and may fork again
     try:
         set_up()
+        # In a task of srun, also ignore the signals that warn of the time limit.
         if env.get(env.TASK):
             for number in WARNINGS:
                 if callable(signal.getsignal(number)):  # the rank's handler would save and requeue from here too
                     signal.signal(number, lambda *_: None)
     except Exception:
+        # Without a shield, the process must at least not keep SIGTERM blocked.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
 
@@ -120,6 +126,7 @@ def install_fork_server(patches: Patches, _rank: RankContext) -> None:
 def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Have the server's other children undo the block, unless the script has blocked SIGTERM itself."""
     data = original(*args, **kwargs)
+    # Blocking no signals only returns the present mask.
     is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
     if getattr(_starting, "set_up", None) is None and not is_blocked:
         data["zrun_unblock"] = _PickledCode(_UNBLOCK)
@@ -127,5 +134,5 @@ def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 
 def install_shm_manager(patches: Patches, _rank: RankContext) -> None:
-    """Forked workers use the manager that their rank has started."""
+    """Start torch_shm_manager with SIGTERM blocked. Forked workers use the one that their rank has started."""
     patches.around("UntypedStorage._share_filename_cpu_", shield.call_with_sigterm_blocked)

@@ -26,7 +26,7 @@ _ACTION_BYTES: Final = 512
 
 
 def call_with_sigterm_blocked(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """A process that `function` starts inherits the block."""
+    """Call `function` with SIGTERM blocked, so that a process that it starts inherits the block."""
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         return function(*args, **kwargs)
@@ -76,10 +76,12 @@ class _Shield:
         self._is_up = False
         self._forking = threading.local()
         self._set_handler = _signal.signal
+        # `signal.signal` calls this function, so the replacement sees every handler that the script sets.
         _signal.signal = self._set_scripts_handler
         os.register_at_fork(before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._in_child)
 
     def put_up(self) -> None:
+        # sigaction(signal, new, old): read SIGTERM's action into the buffer, and install it for END_SIGNAL.
         self._libc.sigaction(int(signal.SIGTERM), None, self._action)
         self._libc.sigaction(END_SIGNAL, self._action, None)
         self._do_nothing_at(signal.SIGTERM)
@@ -100,7 +102,7 @@ class _Shield:
         return previous
 
     def _before_fork(self) -> None:
-        """The child would lose a SIGTERM that comes before it has the action back."""
+        """Block SIGTERM during a fork. The child would lose one that comes before `_in_child` restores its action."""
         self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
     def _after_fork(self) -> None:

@@ -37,7 +37,8 @@ _PACKED_DTYPES: Final = frozenset({torch.float32, torch.bfloat16, torch.float16,
 def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
     """Partition the indices of `tensors` into packs."""
     packs: list[list[int]] = []
-    unfilled: dict[tuple[torch.dtype, int], tuple[list[int], int]] = {}
+    # For each dtype and device: the pack that is being filled, and its bytes so far.
+    open_packs: dict[tuple[torch.dtype, int], tuple[list[int], int]] = {}
     for index, tensor in enumerate(tensors):
         dtype = tensor.dtype
         size_limit = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
@@ -45,13 +46,13 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
             packs.append([index])
             continue
         kind = dtype, tensor.get_device()
-        pack, used_bytes = unfilled.get(kind, (None, 0))
+        pack, used_bytes = open_packs.get(kind, (None, 0))
         if pack is None or used_bytes + size > _PACK_BYTES:
             pack = []
             used_bytes = 0
             packs.append(pack)
         pack.append(index)
-        unfilled[kind] = pack, used_bytes + size
+        open_packs[kind] = pack, used_bytes + size
     return packs
 
 
@@ -65,7 +66,7 @@ class Checksums:
     def __init__(self, packs: Sequence[Pack]) -> None:
         self._checksums = [""] * len(packs)
         self._on_device: list[tuple[torch.Tensor, dict[int, int]]] = []
-        """Consecutive summaries, with the size of each by the index of its pack."""
+        """The results of `_summary` that await their transfer: joined in one tensor, and their sizes by pack index."""
         with torch.autocast("cpu", enabled=False):  # it would convert what is concatenated
             for start in range(0, len(packs), _PER_TRANSFER):
                 batch = dict(enumerate(packs[start : start + _PER_TRANSFER], start))
@@ -119,22 +120,23 @@ def _summary(tensor: torch.Tensor) -> torch.Tensor:
     if data.numel() <= _HASHED_WHOLE:
         return data
 
+    # A view as int64 must begin at a multiple of eight bytes, as a copy does.
     if data.storage_offset() % _WORD:
         data = data.clone()
     words = data.numel() // _WORD
     width = math.isqrt(words) | 1  # odd, so that flipping the top bit of every word does not cancel
-    size = words // width * width * _WORD
-    matrix = data[:size].view(torch.int64).view(-1, width)
+    matrix_bytes = words // width * width * _WORD
+    matrix = data[:matrix_bytes].view(torch.int64).view(-1, width)
     columns, rows = _sum_in_blocks(matrix) if matrix.is_cpu else (matrix.sum(0), matrix.sum(1))
-    return torch.cat([columns.view(torch.uint8), rows.view(torch.uint8), data[size:]])
+    return torch.cat([columns.view(torch.uint8), rows.view(torch.uint8), data[matrix_bytes:]])
 
 
 def _sum_in_blocks(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the column and row sums. A block stays in the CPU's cache for both, so memory is read only once."""
-    height = max(1, _BLOCK_BYTES * torch.get_num_threads() // matrix[0].nbytes)
+    rows_per_block = max(1, _BLOCK_BYTES * torch.get_num_threads() // matrix[0].nbytes)
     columns = torch.zeros_like(matrix[0])
     rows = []
-    for block in matrix.split(height):  # type: ignore[no-untyped-call]
+    for block in matrix.split(rows_per_block):  # type: ignore[no-untyped-call]
         rows.append(block.sum(1))
         columns += block.sum(0)
     return columns, torch.cat(rows)

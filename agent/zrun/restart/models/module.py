@@ -73,10 +73,11 @@ class ModuleIndex:
 
     def describe(self, parameter: torch.Tensor) -> tuple[tuple[int, ...], torch.dtype]:
         """Return the shape and dtype of a whole parameter as it is saved, even if an engine has partitioned it."""
-        pending = self.pending_dtypes.get(id(parameter))
+        pending_dtype = self.pending_dtypes.get(id(parameter))
+        # Any segment has the whole parameter's shape, so the first one is enough.
         for tensor, segment in self.segments.get(id(parameter), ()):
-            return tuple(segment.shape), pending or tensor.dtype
-        return tuple(parameter.shape), pending or parameter.dtype
+            return tuple(segment.shape), pending_dtype or tensor.dtype
+        return tuple(parameter.shape), pending_dtype or parameter.dtype
 
     def can_cast(self, tensor: torch.Tensor) -> bool:
         """Whether a load can change this tensor's dtype. An engine or a subclass keeps the data elsewhere."""
@@ -123,35 +124,37 @@ class _EnclosingDdp:
 
 
 def _take_module(
-    index: ModuleIndex, seen: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, first_names: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
-    """Add a module and those below it. `seen` has the first name of each tensor by its id."""
+    """Add a module and those below it. `first_names` has the first name of each tensor by its id."""
+    # A wrapper passes its own name on to its content, so a module that already has this name is a wrapper.
     if (wrapper := index.modules.get(name)) is not None:
         index.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
     index.modules[name] = module
     adapter = adapter_of(module)
     if adapter is not None:
+        # Nested engines may share a name, so later ones get a number.
         index.adapters[f"{name}<{len(index.adapters)}>" if name in index.adapters else name] = adapter
         for owner, attribute, parameter in adapter.parameters():
             index.replaced.setdefault(id(owner), {})[attribute] = parameter
 
-    _take_parameters(index, seen, name, module, ddp)
-    _take_buffers(index, seen, name, module, ddp)
+    _take_parameters(index, first_names, name, module, ddp)
+    _take_buffers(index, first_names, name, module, ddp)
     if type(module).get_extra_state is not nn.Module.get_extra_state:
         index.extra[name] = module
 
     if isinstance(module, DistributedDataParallel):
         index.ddp[name] = module
-        _take_module(index, seen, name, module.module, _EnclosingDdp(module, name))
+        _take_module(index, first_names, name, module.module, _EnclosingDdp(module, name))
         return
     prefix = f"{name}." if name else ""
     for child_name, child in module.named_children():
         wrapper_only = child_name in _WRAPPED or (adapter is not None and child_name == adapter.wrapped)
-        _take_module(index, seen, name if wrapper_only else prefix + child_name, child, ddp)
+        _take_module(index, first_names, name if wrapper_only else prefix + child_name, child, ddp)
 
 
 def _take_parameters(
-    index: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, first_names: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     parameters: Iterable[tuple[str, nn.Parameter | None]]
     parameters = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
@@ -162,18 +165,18 @@ def _take_parameters(
         if parameter is None:
             continue
         name = f"{prefix}.{attribute}" if prefix else attribute
-        if id(parameter) in seen:
-            if seen[id(parameter)] != name:
-                index.aliases[name] = seen[id(parameter)]
+        if id(parameter) in first_names:
+            if first_names[id(parameter)] != name:
+                index.aliases[name] = first_names[id(parameter)]
             continue
-        seen[id(parameter)] = name
+        first_names[id(parameter)] = name
         index.parameters[name] = parameter
         if ddp is not None and ddp.keeps(name):
             index.synced.add(name)
 
 
 def _take_buffers(
-    index: ModuleIndex, seen: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
+    index: ModuleIndex, first_names: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     for attribute, buffer in module._buffers.items():  # noqa: SLF001 - the only way to see which ones persist
         name = f"{prefix}.{attribute}" if prefix else attribute
@@ -182,11 +185,11 @@ def _take_buffers(
             continue
         if buffer is None:
             continue
-        if id(buffer) in seen:
-            if seen[id(buffer)] != name:
-                index.aliases[name] = seen[id(buffer)]
+        if id(buffer) in first_names:
+            if first_names[id(buffer)] != name:
+                index.aliases[name] = first_names[id(buffer)]
             continue
-        seen[id(buffer)] = name
+        first_names[id(buffer)] = name
         index.buffers[name] = buffer
         if ddp is not None and ddp.ddp.broadcast_buffers and ddp.keeps(name):
             index.broadcast.add(name)

@@ -37,9 +37,10 @@ class Call:
     requested: str | None = None
     """The checkpoint that the script asked for."""
     in_loop: bool = False
+    """One of the lines of the `site` stands inside a loop."""
     settings: dict[str, str] = field(default_factory=dict)
     seed: int | None = None
-    """torch's. It is random unless the script sets it, so only an equal one means something."""
+    """torch's initial seed. It is random unless the script sets it, so only equal seeds mean something."""
     lines: str = ""
     """A digest of the text of those lines of the site. It survives an edit that only moves them."""
     whole_shapes: str = ""
@@ -77,6 +78,7 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     A path belongs to the training that has saved to it last.
     """
     trainings: dict[str, TrainingRecord] = {}
+    # By a checkpoint's path: its training, and the index of its last `saved` entry in that training's `checkpoints`.
     owners: dict[str, TrainingRecord] = {}
     last_saved_index: dict[str, int] = {}
     for entry in entries:
@@ -156,6 +158,7 @@ def match(
             is_exact = key == _KEYS[0]
             if is_exact and _may_be_next_iteration(call, only_match, earlier):
                 return None, untaken
+            # A loose match with a finished training is not enough: the call may be the script's next stage.
             if is_exact or not only_match.finished or _has_moved(call, only_match):
                 return only_match, []
         return None, [training for training in untaken if not training.finished]
@@ -193,13 +196,15 @@ def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Colle
     ]
     equal_trials = [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
 
-    position = sum(trial.id in taken for trial in trials)
+    # A script that repeats all its calls has begun exactly the first trials, and this call is the next of them.
+    begun_count = sum(trial.id in taken for trial in trials)
     has_new_calls = not set(taken) <= {training.id for training in earlier}
-    is_in_order = not has_new_calls and all(trial.id in taken for trial in trials[:position])
+    is_in_order = not has_new_calls and all(trial.id in taken for trial in trials[:begun_count])
 
-    may_have_skipped = position == 0 and trials[-1] in equal_trials
-    if is_in_order and trials[position] in equal_trials and not may_have_skipped:
-        return trials[position]
+    may_have_skipped = begun_count == 0 and trials[-1] in equal_trials
+    if is_in_order and trials[begun_count] in equal_trials and not may_have_skipped:
+        return trials[begun_count]
+    # Otherwise the call continues the interrupted trial, provided that it is like no other.
     return trials[-1] if equal_trials == trials[-1:] else None
 
 
@@ -231,9 +236,9 @@ def _has_moved(call: Call, training: TrainingRecord) -> bool:
     """
     before = training.call
     new_parts = set(call.directory.split("/")) - set(before.directory.split("/"))
-    same_words = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
-    is_counted = same_words and not any(map(_TIME.search, new_parts))
-    return call.site == before.site and not (call.in_loop or is_counted)
+    differs_only_in_numbers = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
+    has_counter = differs_only_in_numbers and not any(map(_TIME.search, new_parts))
+    return call.site == before.site and not (call.in_loop or has_counter)
 
 
 def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:

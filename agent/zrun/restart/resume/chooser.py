@@ -25,6 +25,7 @@ from zrun.formats.checkpoint.seal import Seal
 FEW_STEPS: Final = 20
 """An exact resume is worth repeating this many steps."""
 NEWEST: Final = "it is the newest"
+"""The usual reason for a choice, as the user is told it."""
 
 DefectCheck = Callable[[Path], str | None]
 """Checks a checkpoint without a seal. Returns a description of the defect, or None if it is complete."""
@@ -128,14 +129,15 @@ def select(
     candidates: Sequence[Candidate], request: Sequence[Path], inspect: Callable[[Candidate], Candidate]
 ) -> Selection:
     """Choose until the source has passed `inspect`, which returns it with its defect and its seal."""
-    known = list(candidates)
+    updated_candidates = list(candidates)
     tried = dict[Path, Candidate]()
     while True:
-        source, reason = choose(known, request)
+        source, reason = choose(updated_candidates, request)
+        # zrun's state is not inspected here. A source that is chosen again after its inspection is the best there is.
         if source is None or source.origin is Origin.STATE or source.path in tried:
             break
         tried[source.path] = inspect(source)
-        known[known.index(source)] = tried[source.path]
+        updated_candidates[updated_candidates.index(source)] = tried[source.path]
 
     failed = [candidate for candidate in tried.values() if candidate.defect and candidate != source]
     skipped = [{"path": str(candidate.path), "reason": str(candidate.defect)} for candidate in failed]
@@ -194,6 +196,7 @@ def rename_skipped(chosen: Selection) -> list[str]:
         try:
             seal_file = seal.seal_path(path)
             moves.move(path, target)
+            # A folder's seal has moved with it. A file's seal lies beside it, and would be left behind.
             if not target.is_dir():
                 seal_file.unlink(missing_ok=True)
             messages.append(f"{path.name} was skipped ({skipped['reason']}) and renamed to {target.name}")

@@ -181,9 +181,10 @@ class TrainingMatch(StrEnum):
 def _is_newest(requested: str | None, training: call_matching.TrainingRecord) -> bool:
     """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
     saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
-    ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
+    # A signal handler's save may be ahead of the step from which the job has resumed, and so still look the newest.
+    handler_saves = [entry for entry in saved if entry.get("after_stop")]
     regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
-    entries = (*ahead, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    entries = (*handler_saves, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
     newest = {Path(entry["path"]).resolve() for entry in entries}
     return requested is not None and Path(requested).resolve() in newest
 
@@ -218,6 +219,7 @@ class FrameworkCheckpoints:
         """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
 
         if (tracker := hooks.current()) is not None:
+            # If zrun has renamed the output folder for the script's set-up, this moves its files back.
             tracker.set_up_passed()
         self._tracker = tracker if leader and not handed_over(self._rank) else None
         """Gives access to the ledger. It is set only on the leader, so a test for None means "not the leader"."""
@@ -236,7 +238,9 @@ class FrameworkCheckpoints:
         """On the leader: the settings of the interrupted training that this one continues or replaces."""
 
         self._chosen: Entry | None = None
+        """The ledger's entry for the checkpoint that the framework is to load."""
         self._is_loading = False
+        """True from the choice until the loop starts. An error in that time is blamed on the chosen checkpoint."""
         self._chooses = False
         """The source was chosen through this object, and not by ZrunCallback."""
         self._was_finished = False
@@ -266,14 +270,16 @@ class FrameworkCheckpoints:
         self._call = call
         training, possible_trainings = call_matching.match(call, earlier, taken)
 
-        if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
-            self._settings = before.settings
-            if self._auto_resume_mark and not call_matching.is_same_folder(call, before.call, time.time()):
+        if (
+            predecessor := training or call_matching.replaced(call, earlier, taken)
+        ) is not None and not predecessor.finished:
+            self._settings = predecessor.settings
+            if self._auto_resume_mark and not call_matching.is_same_folder(call, predecessor.call, time.time()):
                 self._refuse(
-                    self._auto_resume_mark, f"the output folder was {before.call.directory}, not {call.directory}"
+                    self._auto_resume_mark, f"the output folder was {predecessor.call.directory}, not {call.directory}"
                 )
-        text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
-        self._compare_settings(call.settings, text if training else "")
+        warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        self._compare_settings(call.settings, warning if training else "")
 
         if training is not None:
             self.id = training.id
@@ -294,6 +300,7 @@ class FrameworkCheckpoints:
         self._extras.training = self.id
         starts = (call.requested, training.started_from if training else None)
         self.starting_points = {Path(path).resolve() for path in starts if path}
+        # The code that tells the agent of each save asks `_judge` which checkpoint a restart would use.
         self._rank.part(FrameworkTerms).judge = self._judge
         sources.writes_to(Path(call.directory))
 
@@ -312,9 +319,9 @@ class FrameworkCheckpoints:
     def _refuse(self, mark: Path, edits: str) -> NoReturn:
         """Fail the run, so that its command starts a new one. The ranks are killed, so none saves untrained state."""
         write_text(mark, edits)
-        what = f"this is another training than the one that was interrupted: {edits}"
+        problem = f"this is another training than the one that was interrupted: {edits}"
         hint = "The same command now starts a new run. To continue the old one, add --resume."
-        self._end_job(ANOTHER_TRAINING, what, hint)
+        self._end_job(ANOTHER_TRAINING, problem, hint)
 
     def _give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
         """Fail a job file's new run if it is about to repeat an interrupted training. Its launch then resumes that."""
@@ -563,7 +570,8 @@ class FrameworkCheckpoints:
         hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
         if self._tracker is not None:
             self._rank.say(f"resuming from {path}")
-        if not checkpoint["finished"]:  # or else only if the loop starts, because steps are left
+        # What a finished training's checkpoint lacks matters only if steps are left. `track_model` then reports it.
+        if not checkpoint["finished"]:
             self._report_lacks()
 
     def call_failed(self, error: Exception) -> None:
@@ -636,23 +644,25 @@ class FrameworkCheckpoints:
         changes |= self._rank.part(SizeTerms).describe()
         if self.locate is not None:
             changes["samples"] = self._guard.wrap(self.locate)()
+        # An extra save is written under a hidden name. Record its final path, and its end only once it is renamed.
         if (staged := staging.current()) is not None:
             path = str(staged.target)
             changes["extra"] = True
 
-        before = self._stamp(path)
-        self._record("saving", path=path, stamp=before, **changes)
+        previous_stamp = self._stamp(path)
+        self._record("saving", path=path, stamp=previous_stamp, **changes)
         yield
         if staged is not None:
-            staged.when_published.append(functools.partial(self._saved, path, before, changes))
+            staged.when_published.append(functools.partial(self._saved, path, previous_stamp, changes))
             return
-        self._saved(path, before, changes)
+        self._saved(path, previous_stamp, changes)
         if lasting and not changes["after_stop"]:
-            self._regular = (path, step or self.format.to_candidate(Path(path)).step, before)
+            self._regular = (path, step or self.format.to_candidate(Path(path)).step, previous_stamp)
             self._guard.wrap(self._replace_extra)()
 
-    def _saved(self, path: str, before: list[int] | None, changes: dict[str, Any]) -> None:
-        if (after := self._stamp(path)) != before or "://" in path:  # else it is asynchronous
+    def _saved(self, path: str, previous_stamp: list[int] | None, changes: dict[str, Any]) -> None:
+        # An unchanged stamp means that the save is still being written in the background. A remote one has no stamp.
+        if (after := self._stamp(path)) != previous_stamp or "://" in path:
             self._record("saved", path=path, stamp=after, **changes)
             self._saved_after[Path(path)] = training_of(self._rank).step
             self._saved_at[Path(path)] = time.monotonic()
@@ -668,11 +678,11 @@ class FrameworkCheckpoints:
         """
         if self._regular is None:
             return
-        path, step, before = self._regular
+        path, step, previous_stamp = self._regular
         if names := self._extras.superseded_by(path, step):
             with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
                 checkpoint = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
-                if self._stamp(path) != before and not checkpoint.defect:
+                if self._stamp(path) != previous_stamp and not checkpoint.defect:
                     self._extras.delete(names, step)
                     self._regular = None
 

@@ -78,6 +78,7 @@ def await_set_ups(world_size: int) -> None:
     files back, so call this first, unless the framework has just synchronized its ranks, as Lightning has.
     """
     if retries.follows_refusal(env.get(env.RESTART_CAUSE)):
+        # The exchange serves only as a barrier.
         _gather(None, world_size)
 
 
@@ -106,12 +107,14 @@ def choose_source(
     if managed is not None and (state := managed.offer()) is not None:
         with managed.guard:
             choice = _agree(checkpoints, state, managed.gather)
+        # A choice without a checkpoint stands for zrun's state. `choice` stays None if the guard has caught an error.
         if choice is not None and choice.checkpoint is None:
             checkpoints.resume_elsewhere()
             return ResumeSource(state=managed.accept(choice.reason))
     if sealed:
         return ResumeSource()
 
+    # A rank has a heartbeat only under zrun.
     may_resume = rank.heartbeat is not None and rank.attempt > 1 and rank.settings.resume != "never"
     if choice is None and may_resume:
         choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
@@ -132,6 +135,7 @@ def find_samples(checkpoints: FrameworkCheckpoints, path: str, world_size: int) 
     """Return the position in samples of a checkpoint that this job has written. Collective."""
     if current_rank().attempt == 1:
         return None
+    # Only the leader has the checkpoint's entry, and the other ranks contribute None.
     return next(filter(None, _gather(checkpoints.find_entry(path).get("samples"), world_size)), None)
 
 
@@ -155,13 +159,15 @@ def _gather(value: Any, world_size: int) -> list[Any]:
     return values
 
 
-def _older_if_incomplete(candidates: list[Candidate], files: Format) -> str | None:
+def _older_if_incomplete(candidates: list[Candidate], checkpoint_format: Format) -> str | None:
     """Return the newest complete candidate, if the first one is incomplete. Each rank looks for itself."""
     request = [candidate.path for candidate in candidates]
-    chosen = chooser.select(candidates, request, functools.partial(chooser.inspected_for_resume, files.find_defect))
+    chosen = chooser.select(
+        candidates, request, functools.partial(chooser.inspected_for_resume, checkpoint_format.find_defect)
+    )
     if chosen.path is None or not chosen.skipped:
         return None
     if (rank := current_rank()).rank == 0:
         reasons = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
-        rank.warn(f"{reasons}: {files.framework} resumes from {chosen.path.name}")
+        rank.warn(f"{reasons}: {checkpoint_format.framework} resumes from {chosen.path.name}")
     return str(chosen.path)

@@ -35,6 +35,7 @@ class EveryEpochs:
         self._every = every
         self._completed = completed
         self._intervals = completed() // every if every else 0
+        """How many whole intervals of `every` epochs had passed at the last check."""
 
     def due(self) -> bool:
         """Return whether to save. Call once at the end of each step."""
@@ -80,6 +81,7 @@ class Countdown:
         # Check again after half the remaining time, so that a slowdown is noticed early enough.
         wait_s = min(left_s / 2, _MAX_WAIT_S)
         steps_ahead = 1 if not step_s else max(1, min(_MAX_WAIT_STEPS, int(wait_s / step_s)))
+        # Every rank has computed its own values, but all go by those of rank 0.
         is_due, steps_ahead = self._broadcast([left_s <= 0, steps_ahead])
         self._next_check_step = step + steps_ahead
         return bool(is_due)

@@ -82,6 +82,7 @@ class ProgramSaver(Saver):
     def open(self) -> None:
         """Join the Training's savers, if the program can save on every rank. Collective."""
         rank = self._rank
+        # This class tells the agent of each save, so zrun need not infer saves from the program's file operations.
         self._training.announces_saves = True
         if rank.settings.observe:
             return
@@ -126,6 +127,7 @@ class ProgramSaver(Saver):
 
     def save_requested(self) -> None:
         if self._rank.rank == 0:
+            # Note whether the request is the user's, whose saves are kept for good, or the supervisor's.
             self._extras.take_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the program saves its last step
@@ -139,16 +141,17 @@ class ProgramSaver(Saver):
         if not (is_requested or is_timed or is_retry):
             return SaveStatus.NOT_SAVED
 
+        # Restart the timer now, so that a save that is skipped or fails is not tried again in every step.
         self.timer.saved()
-        has_saved = self._ranks.on_any_rank(self._regular_path_of_step)
+        has_regular_save = self._ranks.on_any_rank(self._regular_path_of_step)
         if not is_requested:
-            if has_saved or self.on_any_rank(rank.rank == 0 and not self._has_room()):
+            if has_regular_save or self.on_any_rank(rank.rank == 0 and not self._has_room()):
                 return SaveStatus.NOT_SAVED
             if is_timed and rank.rank == 0 and not self._has_timed:
                 self._has_timed = True
                 rank.say("asking the program for a timed save; checkpoint.every sets how often")
 
-        outcome = self._await_regular() if has_saved else self._save_extra()
+        outcome = self._await_regular() if has_regular_save else self._save_extra()
         problems = self._ranks.problems(outcome.problem or None)
         if not problems:
             self._note_save(outcome.path)
@@ -172,7 +175,8 @@ class ProgramSaver(Saver):
 
     def _await_regular(self) -> ExtraSaveOutcome:
         """Wait for the save that the program has made of this step anyway, which then serves the request."""
-        self._extras.serves_user()  # so that no later extra save is taken for the user's
+        # This call closes the user's open request, if any, so that no later extra save is taken for the user's.
+        self._extras.serves_user()
         lacks_path = self._rank.rank == 0 and not self._regular_path_of_step
         return ExtraSaveOutcome(
             str(self._regular_path_of_step or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")

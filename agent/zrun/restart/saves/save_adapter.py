@@ -98,7 +98,9 @@ def problem_of(action: Callable[[], object]) -> str:
         with in_phase(rank, Phase.SAVE):
             action()
     except EndedByAgent as ended:
-        ended.__context__ = None  # the save was handling that error, as shutil.move does during its copy
+        # The agent's signal may interrupt a save that is handling a harmless error, as shutil.move does in its copy.
+        # That error must not be reported as the cause.
+        ended.__context__ = None
         raise
     except (SystemExit, KeyboardInterrupt):
         raise
@@ -113,6 +115,7 @@ def save_if_due(adapter: SaveAdapter, step: int) -> str | Path | None:
     """Let the program save by its own schedule. Its errors are its own."""
     if isinstance(adapter, StagedSaves):
         return adapter.save(step, force=False)
+    # In a regular save, the shield moves zrun's extra saves out of sight, so that the rotation does not count them.
     rank = current_rank()
     shield = Shield(extra_saves_of(rank), forced=False)
     try:
@@ -131,6 +134,7 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Extra
     extras = extra_saves_of(rank)
     with in_phase(rank, Phase.SAVE), _without_making_room():
         shield = Shield(extras, forced=True)  # before the barrier, while no rank has begun to write
+        # `requested` means that the user has asked for this save, which is then kept for good. Only rank 0 knows that.
         requested = on_any_rank(extras.serves_user())
         if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
             return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
@@ -156,14 +160,14 @@ def _save_staged(
 ) -> ExtraSaveOutcome:
     """Write the save under a hidden name, and publish it if every rank has succeeded. Collective."""
     rank = current_rank()
-    leads = rank.rank == 0
+    is_rank_zero = rank.rank == 0
 
     def write() -> None:
         with staging.writing():
             adapter.write(step, staging.path)
 
     def publish() -> None:
-        if leads:
+        if is_rank_zero:
             staging.publish(step, requested=requested, **adapter.facts())
             adapter.make_newest(step)
 
@@ -172,7 +176,7 @@ def _save_staged(
             action()
         adapter.published()
 
-    obstacle = staging.obstacle() if leads else ""
+    obstacle = staging.obstacle() if is_rank_zero else ""
     if on_any_rank(bool(obstacle)):
         return ExtraSaveOutcome(problem=obstacle)
     for part in (write, publish):
@@ -182,7 +186,7 @@ def _save_staged(
             return ExtraSaveOutcome(problem=problem)
 
     # A node that does not share the folder with rank 0 renames its own part.
-    has_published = leads or staging.publish_own(step, requested=requested)
+    has_published = is_rank_zero or staging.publish_own(step, requested=requested)
     if has_published:
         staging.clean_up()
     on_any_rank(has_published)  # only a barrier: all files now have their final names
@@ -199,7 +203,7 @@ def _save_shielded(
 ) -> ExtraSaveOutcome:
     """Force the program's own save, and undo its changes to the files if it fails on any rank. Collective."""
     extras = extra_saves_of(current_rank())
-    leads = extras.rank.rank == 0
+    is_rank_zero = extras.rank.rank == 0
     path = ""
 
     def write() -> None:
@@ -208,7 +212,7 @@ def _save_shielded(
             path = str(adapter.save(step, force=True) or "")
             adapter.wait()
 
-    problem = problem_of(write) or (NOT_SAVED if leads and not path else "")
+    problem = problem_of(write) or (NOT_SAVED if is_rank_zero and not path else "")
     if on_any_rank(bool(problem)):
         undo_problem = problem_of(shield.undo)
         return ExtraSaveOutcome(problem=problem or undo_problem)
@@ -217,7 +221,7 @@ def _save_shielded(
     # A recorded save is deleted later, so record only a path with the step in its name. Any other may be the program's
     # only checkpoint, or the folder with all of them.
     is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
-    if is_of_step and (leads or _is_of_rank(path, step)):
+    if is_of_step and (is_rank_zero or _is_of_rank(path, step)):
         with contextlib.suppress(OSError):  # it is not a file that this rank can see
             if is_remote(path) or shield.is_new(Path(path)):
                 extras.record(path, step, requested=requested)

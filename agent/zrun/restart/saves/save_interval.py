@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 SHORTEST_S: Final = 300.0
 LONGEST_S: Final = 1500.0
 RISK_LIMIT_S: Final = 1800.0
+"""The most training that may be unsaved without a warning."""
 _BACKGROUND_FACTOR: Final = 10
 _BLOCKING_FACTOR: Final = 100
 _LEAD_SHARE: Final = 0.2
@@ -55,6 +56,7 @@ class SaveClock:
         self._durations: deque[float] = deque(maxlen=_SAMPLES)
         self._step_ended: float | None = None
         self._unsaved_s = 0.0
+        """The duration of the steps since a save was last completed or skipped. Only `warning` uses it."""
         self._warned = False
 
     def resumed(self, step: int, disk_step: int) -> None:
@@ -87,6 +89,7 @@ class SaveClock:
         self._unsaved_s = 0.0
 
     def other_saved(self, save: OtherSave) -> None:
+        """Count a checkpoint that zrun has not written. An earlier attempt's only reduces the inherited steps."""
         if save.ended_at is not None:
             self._restart(save.ended_at)
         else:
@@ -106,7 +109,8 @@ class SaveClock:
         """Return the time until the next checkpoint is due."""
         if self._every_s is not None:
             interval_s = self._every_s
-        elif self._is_writing:  # training would wait for this write, which may be slower than any before
+        elif self._is_writing:
+            # A new save would make the training wait for the present write, which may be slower than any before.
             interval_s = max(self._auto_s, LONGEST_S)
         else:
             interval_s = self._auto_s

@@ -76,18 +76,19 @@ def announce(
     A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once.
     """
     if rank.rank == 0 and rank.heartbeat is not None:
-        obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
+        obeys_requests = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
         # Ranks that obey save requests need no wait. But zrun may find only at the stop that it cannot save a captured
         # loop, so `next_s` stays for that case.
         is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
-        if (obeys and not is_captured) or sigterm.scripts_handler(signal.SIGTERM):
+        if (obeys_requests and not is_captured) or sigterm.scripts_handler(signal.SIGTERM):
             next_s = 0.0
         place = str(path if "://" in str(path) else Path(path).absolute())
         fields = asdict(terms or SaveTerms())
         with extra_saves_of(rank).untracked():
+            # Some checkpoints load only on the number of ranks that wrote them, so the agent must know that number.
             if has_fixed_size(Path(place)):
                 fields |= rank.part(SizeTerms).describe()
-        rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys, **fields)
+        rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys_requests, **fields)
 
 
 class FrameworkTerms:
@@ -111,10 +112,11 @@ class Announcer:
         self._rank = rank
         self._tracker = tracker
         self._entries: list[Entry] = []
-        """The ledger's entries since the oldest save that is not over. Any thread may add one."""
+        """The ledger's entries since the oldest save that is still awaited. Any thread may add one."""
         self._judged: set[SaveId] = set()
-        """The saves in these entries that are over."""
+        """The saves in these entries that have been announced or passed over."""
         self._awaits_files = False
+        """The training has continued, but a thread is still writing a save. `_poll` then keeps checking."""
         self._saved_at = time.monotonic()
         self._newest: saves.Save | None = None
         """The last save that was announced."""
@@ -149,18 +151,19 @@ class Announcer:
     def _review(self) -> None:
         """Announce the saves that have ended, and forget the entries that no other save needs."""
         entries = tuple(self._entries)
-        recent = saves.replay(entries)
+        recent_saves = saves.replay(entries)
         awaited = []
-        for save in recent:
+        for save in recent_saves:
             if save.id in self._judged:
                 continue
             if not save.finished or _is_being_written(save):
                 awaited.append(save)
                 continue
             self._judged.add(save.id)
+            # `announces_saves` is set if a save adapter reports the program's saves itself.
             if save.state_files and not training_of(self._rank).announces_saves:
                 # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
-                self._finished(narrow(save, recent))
+                self._finished(narrow(save, recent_saves))
 
         awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
         self._awaits_files = any(save.finished for save in awaited)
@@ -213,6 +216,7 @@ class Announcer:
         """
         resumption = self._tracker.resumption
         how = self._tracker.handover.describe_restart()
+        # zrun fills in a resume option by itself only if every node sees the save.
         if how is not None and not self._rank.settings.restart_args and not self._is_shared(path):
             how = None
 
@@ -243,7 +247,7 @@ class Announcer:
         return self._tracker.handover.suggest_arguments()
 
     def _is_shared(self, path: Path) -> bool:
-        """Whether all nodes see this attempt's ledger and `path`. The first yes holds, to spare reading the ledger."""
+        """Return whether all nodes see this attempt's ledger and `path`. True is cached, to spare further reads."""
         if not self._all_nodes_see_saves:
             entries = self._tracker.ledger.read() if self._rank.world_size > 1 else []
             self._all_nodes_see_saves = self._tracker.handover.is_shared(self._rank.attempt, path, entries)
@@ -264,6 +268,7 @@ class Announcer:
                 self._announce_last_save()
 
     def _announce_last_save(self) -> None:
+        """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
         if self._rank.child or not (saves.replay(self._entries) or self._tracker.resumption.workers_have_stepped()):
             return
         recorded_saves = saves.replay(shield.without_undone(self._tracker.ledger.read()))

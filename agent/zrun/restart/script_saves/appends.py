@@ -49,7 +49,7 @@ class Appends:
         self._on_metrics = on_metrics
         self._poll_at = 0.0
         self._seen_base_names: set[str] = set()
-        """The base names of the files that either method has seen, which `poll` therefore skips."""
+        """The base names of the files that `on_event` or `poll` has seen, which `poll` skips from then on."""
         self._own_dirs = list_own_folders()
         self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
@@ -60,8 +60,8 @@ class Appends:
         # For an overwrite or a removal, this is already the real path, `event.path`. Otherwise it is as the script
         # spelled it.
         name = str(event.name)
-        opens = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
-        if opens and is_metrics(name) and not name.startswith(self._own_dirs):
+        is_opening = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
+        if is_opening and is_metrics(name) and not name.startswith(self._own_dirs):
             self._on_metrics(event)
 
         if event.flags & os.O_TRUNC or event.is_removal:
@@ -82,8 +82,8 @@ class Appends:
 
         Only zrun's watcher thread looks. `at_boundary` marks a call from the training thread, after a step or a phase.
         """
-        began = time.monotonic()
-        if at_boundary or began < self._poll_at:
+        started_at = time.monotonic()
+        if at_boundary or started_at < self._poll_at:
             return
         training = training_of(self._rank)
         if training.uses_session or training.step or len(self._seen_base_names) > _MAX_REPORTED:
@@ -96,7 +96,7 @@ class Appends:
                     if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
                         self._found_open(link.readlink())
         # With many open files, look less often, so that this takes at most 0.5 % of the time.
-        self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
+        self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 
     def _found_open(self, path: Path) -> None:
         if path.name not in self._seen_base_names and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):
@@ -106,6 +106,7 @@ class Appends:
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:
         """Name the files that an earlier attempt had open for writing, if the job takes no steps."""
+        # A Session writes no `stepped` event, so its `session` event stands for its steps.
         if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
             paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
             if names := sorted(path.name for path in paths if path.exists()):
@@ -117,6 +118,7 @@ class Appends:
 
 def _is_data(path: str) -> bool:
     """Return whether the file that is being opened is no log, by its name and by who opens it."""
+    # Search the stack for a logging library. `frame` ends as None if there is none.
     frame: Any = sys._getframe()  # noqa: SLF001 - documented, and inspect.stack() would read source files
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in ("logging", "loguru"):
         frame = frame.f_back

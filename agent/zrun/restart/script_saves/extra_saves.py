@@ -32,8 +32,9 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _SAVED: Final = "extra-save"
+"""A ledger event: an extra save, with the fields that `record` lists."""
 _SCRATCH: Final = "scratch-folder"
-"""The two names above are ledger events."""
+"""A ledger event: a hidden folder of zrun's, which the next attempt deletes."""
 _STARTED_AT: Final = time.time()
 
 
@@ -64,11 +65,14 @@ class ExtraSaves:
 
         self._entries: list[Entry] = []
         self._spared: set[str] = set()
-        """The paths of which this process has said that they stay."""
+        """The outdated saves that this process has decided to keep. It does not try to delete them again."""
+
+        # The latest request to save
         self._request_step = -1
         self._from_user = False
         self._unserved = False
         """The user has requested a save, and none has been made for it yet."""
+
         folder = env.get(env.ATTEMPT_DIR)
         self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
 
@@ -82,7 +86,10 @@ class ExtraSaves:
                 self.rank.warn(f"zrun could not clear up {scratch}, which an extra save may have left: {error}")
 
     def _clear(self, scratch: Path) -> None:
-        """Every rank looks for a partial save, because its script may be the first to list the checkpoints."""
+        """Remove a hidden folder, and the partial save that it may point to.
+
+        Every rank looks for that save, because its script may be the first to list the checkpoints.
+        """
         if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
             self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
         if leads_node():
@@ -143,12 +150,12 @@ class ExtraSaves:
 
         A request from an earlier step still counts, unless the present save is for a stop.
         """
-        is_new = self._request_step == training_of(self.rank).step
-        order = self.rank.stop_request()
-        is_for_stop = order is not None and order.kind is StopKind.STOP
+        is_of_this_step = self._request_step == training_of(self.rank).step
+        request = self.rank.stop_request()
+        is_for_stop = request is not None and request.kind is StopKind.STOP
         unserved = self._unserved
         self._unserved = False
-        return unserved and (is_new or not is_for_stop)
+        return unserved and (is_of_this_step or not is_for_stop)
 
     # Saving and deleting
 
@@ -197,8 +204,10 @@ class ExtraSaves:
         superseded_names = []
         newest_entries = {entry["path"]: entry for entry in self._entries}
         for name, entry in newest_entries.items():
-            is_spare = entry["series"] == series and not deletion.find_reason_to_keep(_state_of(entry), Successor(step))
-            if not is_spare or name in self._spared:
+            is_needless = entry["series"] == series and not deletion.find_reason_to_keep(
+                _state_of(entry), Successor(step)
+            )
+            if not is_needless or name in self._spared:
                 continue
             contains_newer = Path(newer).is_relative_to(name)
             if not contains_newer and _is_unchanged(entry):
@@ -255,6 +264,7 @@ class ExtraSaves:
         trash = self.scratch_in(path.parent, f"deleted-{self.rank.rank}")
         self.note_scratch(trash)
         if not moves.try_rename(path, trash):
+            # The folder cannot be renamed. Mark it while deleting it in place, so the next attempt can finish.
             with partial_saves.changing(path, trash):
                 moves.remove_files(path)
         moves.remove_files(trash)
@@ -323,6 +333,7 @@ def _state_of(entry: Entry, changes: str = "") -> SavedState:
 def _inventory_of(entry: Entry) -> Inventory | None:
     """Releases up to 0.4.0 have recorded only the stamp, which describes all of a save only if that is one file."""
     stamp = entry["stamp"]
+    # An inventory maps each file to its size and time. WHOLE is the name in it of a save that is a single file.
     return entry.get("files") or ({WHOLE: stamp[1:]} if stamp and stamp[0] == WHOLE else None)
 
 
@@ -336,9 +347,9 @@ def _is_unchanged(entry: Entry) -> bool:
     """Return whether the stamp still fits. A remote save and another rank's have no stamp to check."""
     if entry["stamp"] is None:
         return is_remote(entry["path"]) or os.path.lexists(entry["path"])
-    inside, size, modified_ns = entry["stamp"]
+    largest_file, size, modified_ns = entry["stamp"]
     try:
-        status = reads.retry(Path(entry["path"], inside).lstat)
+        status = reads.retry(Path(entry["path"], largest_file).lstat)
     except OSError:
         return False
     return bool(status.st_size == size and status.st_mtime_ns == modified_ns)

@@ -1,4 +1,7 @@
-"""The script's file operations, as the listeners of the tracker get them."""
+"""Describes one file operation of the script.
+
+hooks.py makes a FileEvent of each operation. The *tracker*, which records the script's saves, passes it to listeners.
+"""
 
 import os
 import re
@@ -68,7 +71,7 @@ class FileEvent:
         return [(self.path, self.kind)] if removes or self.operation is Operation.WRITE else []
 
     def recreate(self) -> None:
-        """Let the removal of something that is gone already succeed."""
+        """Create an empty file or folder at the path, so that the script's removal succeeds although it was gone."""
         if self.operation is Operation.REMOVE_TREE:
             self.path.mkdir(exist_ok=True)
         else:

@@ -41,6 +41,7 @@ from zrun.watch.rank.context import RankContext
 NOT_THE_SCRIPTS_FAULT: Final = re.compile(
     r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
 )
+"""Matches errors of the network, a device or a signal, which say nothing about the value of the option."""
 STATE_GAVE_WAY: Final = "state-gave-way"
 """A ledger event: zrun has not restored its state, so that the next attempt is given a newer save of the script."""
 OPTION_GIVEN_UP: Final = "option-given-up"
@@ -81,8 +82,9 @@ class Handover:
         """The option as zrun has filled it in, such as `--resume out/last.pt`. Empty if it has not, or that has failed.
         """
         self._try = Try(0, last=True)
+        """Which candidate value this attempt passes, and whether it ends a round of tries. `choose` sets it."""
         self._count = 0
-        """The number of candidate values, of which `_try` is this attempt's."""
+        """The number of candidate values."""
 
     def for_worker(self) -> dict[str, Any]:
         """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
@@ -108,8 +110,8 @@ class Handover:
         if int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
             return True
         folder = next(parent for parent in (path or self.backup_dir).parents if parent.exists())
-        beside_run = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
-        return history.sees_all_ranks(entries or self._entries, attempt) and (beside_run or is_network(folder))
+        is_on_ledgers_disk = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
+        return history.sees_all_ranks(entries or self._entries, attempt) and (is_on_ledgers_disk or is_network(folder))
 
     @property
     def has_mixed_saves(self) -> bool:
@@ -137,6 +139,7 @@ class Handover:
         incomplete_names = [
             path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)
         ]
+        # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
         if not (lacking or incomplete_names) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
 
@@ -154,8 +157,9 @@ class Handover:
         if settings.resume == "never":
             return None
         arguments = settings.restart_args
-        needs_choice = any(map(latest.PLACEHOLDER.search, arguments)) if arguments else self.option is not None
-        if needs_choice and has_spawned_group() and history.has_concurrent_groups(self._ledger.read()):
+        needs_checkpoint = any(map(latest.PLACEHOLDER.search, arguments)) if arguments else self.option is not None
+        # If the script runs several trainings at once, zrun cannot tell whose checkpoint to pass.
+        if needs_checkpoint and has_spawned_group() and history.has_concurrent_groups(self._ledger.read()):
             return None
         if arguments:
             return f"by adding {shlex.join(arguments)}"
@@ -177,14 +181,14 @@ class Handover:
         It can if zrun has passed over that state for a newer save of the script, and every attempt since has failed to
         load the save.
         """
-        attempts = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
+        gave_way_in = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
         failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == "option-failed"}
-        return bool(attempts) and failed_attempts.issuperset(range(max(attempts) + 1, self._rank.attempt))
+        return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
-        attempts = {entry["attempt"]: entry["cause"] for entry in self._entries if entry["event"] == "option"}
-        causes = attempts | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
+        causes_of_tries = {entry["attempt"]: entry["cause"] for entry in self._entries if entry["event"] == "option"}
+        causes = causes_of_tries | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
         events = {(entry["attempt"], entry["event"]) for entry in self._entries}
 
         def outcome(attempt: int) -> TryOutcome:
@@ -195,7 +199,7 @@ class Handover:
             # The cause of the following attempt tells how this one has ended.
             return TryOutcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else TryOutcome.STOPPED
 
-        self._try = next_try(map(outcome, attempts), count)
+        self._try = next_try(map(outcome, causes_of_tries), count)
         self._count = count
         return self._try.value
 
@@ -211,19 +215,20 @@ class Handover:
         """The script has ended before its first step. Return the error to report if the option may be the cause."""
         request = self._rank.stop_request()
         heartbeat = self._rank.heartbeat
-        asked = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
-        stopped = isinstance(error, KeyboardInterrupt) or (asked and isinstance(error, SystemExit | None))
+        is_stop_requested = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
+        stopped = isinstance(error, KeyboardInterrupt) or (is_stop_requested and isinstance(error, SystemExit | None))
         succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
-        text = "it ended without reading the checkpoint"
+        outcome = "it ended without reading the checkpoint"
         if error is not None and not succeeded:
-            text = f"{type(error).__name__}: {message_of(error)}"
+            outcome = f"{type(error).__name__}: {message_of(error)}"
 
+        # A script that reads its checkpoint and then ends well had no steps left.
         if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
             return None
         is_outage = error is not None and find_outage_of(error) is not None
-        if is_outage or NOT_THE_SCRIPTS_FAULT.search(text):
+        if is_outage or NOT_THE_SCRIPTS_FAULT.search(outcome):
             return None
-        return self._refuse(ZrunError, text, has_read=has_read)
+        return self._refuse(ZrunError, outcome, has_read=has_read)
 
     @property
     def filled_arguments(self) -> str:
@@ -241,7 +246,7 @@ class Handover:
             return None
         return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
-    def _refuse(self, kind: type[ZrunError], outcome: str, *, has_read: bool = False) -> ZrunError:
+    def _refuse(self, error_class: type[ZrunError], outcome: str, *, has_read: bool = False) -> ZrunError:
         """Record that this value has failed, and return the error that ends the attempt.
 
         After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
@@ -252,7 +257,7 @@ class Handover:
         summary = f"the script did not resume with {self._filled}"
         if has_read:  # the error may come from the load, or be a bug of the code that follows it
             summary = f"with {self._filled}, the script read its checkpoint but took no step"
-        error = kind(f"{summary}: {outcome}", self._ask_for_arguments() if is_final else "")
+        error = error_class(f"{summary}: {outcome}", self._ask_for_arguments() if is_final else "")
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
 
         if self._try.last and can_go_on:

@@ -67,7 +67,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     except UnreadableError as error:
         if rank.spawned:
             raise
-        # The rank cannot report an error yet.
+        # The rank cannot report an error yet, so raise it later, just before the script starts.
         script_hooks_of(rank).preparing.insert(0, partial(_raise, error))
 
 
@@ -89,6 +89,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
         tracker.listeners.append(_remember_write)
 
         if rank.rank == 0:
+            # It registers itself as a listener, and tells the agent of each complete save.
             Announcer(rank, tracker)
         rank.step_listeners.append(tracker.step_counted)
         training_of(rank).update_listeners.append(tracker.before_update)
@@ -97,7 +98,9 @@ def _install(patches: Patches, rank: RankContext) -> None:
         extras.untracked = tracker.paused
         extras.file_listeners = tracker.listeners
 
-        if not rank.spawned:  # its rank has done this
+        # Repair what a killed attempt has left, and then rename the output folder if this attempt needs that. A worker
+        # that the script has spawned skips this, because its rank has done it.
+        if not rank.spawned:
             with Guard("the search for a save that was cut off", rank.warn):
                 reads.insist("the job's earlier output", tracker.output.recover)
                 extras.take_over(tracker.entries)
@@ -185,10 +188,12 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
 
 def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
     """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail."""
+    # `os.listdir()` without an argument reports None. The number of a descriptor is ignored.
     file = "." if args[0] is None else args[0]
     if not isinstance(file, str | bytes | os.PathLike):
         return None
     if name == "open":
+        # The arguments of this event are the path, the mode and the flags.
         return _opening(os.fsdecode(file), args[2])
     if name in {"os.listdir", "os.scandir"}:
         return FileEvent(Operation.LIST, os.fsdecode(file))
@@ -207,6 +212,7 @@ def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
 def _opening(name: str, flags: int) -> FileEvent | None:
     if name.endswith((".py", ".pyc")):
         return None
+    # Without these two flags, the file keeps its content.
     if not flags & (os.O_TRUNC | os.O_EXCL):
         return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
     if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):

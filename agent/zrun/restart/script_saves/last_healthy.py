@@ -24,7 +24,7 @@ class _Choice:
     """The chosen files that have not been preserved yet."""
     step: int = 0
     named: frozenset[Path] = frozenset()
-    """The step and the files of the save that the verdict names."""
+    """The step and the files of the save that the user is told to go back to."""
     backups: list[Path] = field(default_factory=list)
     """The places where the files in `named` are preserved."""
     is_announced: bool = False
@@ -34,7 +34,7 @@ def _choose(saves: Mapping[Path, SaveId | None], bad_step: int) -> _Choice:
     """Choose the newest save before `bad_step`, and also the one before it if the newest may hold bad weights.
 
     Another rank's bad loss shows in this rank's loss only one update later. So if step 101 is bad here, the save of
-    step 100 may be bad too. It is kept together with the previous save, which is the one that the verdict names.
+    step 100 may be bad too. It is kept together with the previous save, to which the user is told to go back.
     """
     earlier_saves = {save for save in saves.values() if save is not None and save.step < bad_step}
     if not earlier_saves:
@@ -68,21 +68,25 @@ class LastHealthySave:
 
         `paths` are the files that an operation on `root` destroys, and `saves` has the save of each known file.
         """
-        step = recorder_of(self._rank).diverged_at()
-        if step is None or (step not in self._chosen and len(self._chosen) >= _MAX_SAVES):
+        bad_step = recorder_of(self._rank).diverged_at()
+        if bad_step is None or (bad_step not in self._chosen and len(self._chosen) >= _MAX_SAVES):
             return
-        if step not in self._chosen:
-            self._chosen[step] = choice = _choose(saves, step)
+        if bad_step not in self._chosen:
+            self._chosen[bad_step] = choice = _choose(saves, bad_step)
             self._report(choice.step, choice.named)
 
-        choice = self._chosen[step]
-        files = choice.files
+        choice = self._chosen[bad_step]
+        unpreserved_files = choice.files
         paths = list(paths)
-        folders = {path.parent for path in paths if path in files}
-        doomed_paths = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
-        files.difference_update(doomed_paths)
+        folders = {path.parent for path in paths if path in unpreserved_files}
+        doomed_paths = [
+            path for path in paths if path in unpreserved_files or (path.parent in folders and path not in saves)
+        ]
+        unpreserved_files.difference_update(doomed_paths)
 
-        places = kept_files.places(self._backup_dir, Path(f"before-step-{step}"), root.parent)
+        # `keep` tries these folders and these ways of keeping a file in turn. `in_place` says that the script is about
+        # to write into the file, which would change a hard link to it too.
+        places = kept_files.places(self._backup_dir, Path(f"before-step-{bad_step}"), root.parent)
         means = kept_files.means_against(in_place=in_place)
         try:
             for path in filter(Path.is_file, doomed_paths):

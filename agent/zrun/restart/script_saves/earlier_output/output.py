@@ -3,6 +3,10 @@
 Many scripts refuse to start if their output folder exists, which it does after a restart. zrun then *sets the folder
 aside*: it renames it for the next attempt's set-up, and moves its files back before the training.
 
+Each attempt has a *stage*: PLAIN at first, SUSPECTED after a failure that may be chance, ASIDE while the folders are
+renamed, and SPENT once that has not helped. A failed attempt proposes the next stage in the *ledger*, the job's log of
+saves. It may end with a *refusal*, an error after which zrun restarts the job without using up a restart.
+
 The tasks of srun have run their set-up once before their job's first attempt. What that has left counts as earlier
 output too, and may include single files.
 """
@@ -90,18 +94,21 @@ class EarlierOutput:
         self.is_over = False
         """The set-up has passed or failed."""
         self._refusal: ZrunError | None = None
+        """The result of `script_ended`, which further calls return again."""
 
     @property
     def is_aside(self) -> bool:
         return bool(self._places)
 
     def on_event(self, event: FileEvent) -> None:
+        """Record the folders that the script creates, and the checkpoint files that its set-up creates."""
         if event.operation is Operation.MAKE_FOLDER:
             self._record(event.path)
         if not self.is_over and not event.is_removal:
             for path, _ in event.changes():
                 if file_types.kind_of_name(path) is Kind.STATE:
                     self._record(path)
+        # The script appends to a log that was set aside with its folder. Move that file back now.
         if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
             with suppress(OSError):  # there is no earlier one, or another rank was first
                 self.locate(event.path).rename(event.path)  # the log continues
@@ -127,6 +134,7 @@ class EarlierOutput:
         """Put back what a killed attempt has left aside, and note what a task's first start has left."""
         first_start.record(self._ledger)
         for place, folder in output_folders.left_aside(self._ledger).items():
+            # Another rank may already have set the folder aside for this attempt, and that must stay so.
             if place != output_folders.place_of(folder, self._ledger):
                 self._put_back(place, folder, lambda _: False)
 
@@ -184,13 +192,14 @@ class EarlierOutput:
         return error
 
     def _has_only_exports(self) -> bool:
-        """A script cannot resume from those, so it would start over in any case."""
+        """Return whether the newest save lacks the optimizer's state, so that the script would start over anyway."""
         return self._handover.newest is not None and self._handover.newest.is_export
 
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
         """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
         if self.is_over:
             return self._refusal
+        # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
         if not (self._has_passed_before or first_start.may_have_caused(error, self._ledger)):
             if self.is_aside:  # the tasks have done their work without a step
                 self.set_up_passed()
@@ -231,7 +240,7 @@ class EarlierOutput:
         return self._refusal
 
     def _has_failed_by_itself(self, error: BaseException | None) -> bool:
-        """Whether the cause of the script's end is no stop, nothing outside it, and not zrun."""
+        """Return False if a stop, a lack of memory, an outside fault or zrun itself has ended the script."""
         if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
             return False
         if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
@@ -255,8 +264,11 @@ class EarlierOutput:
                 named |= folders.likely(sys.argv[1:])  # or a folder per task might take an attempt per task
 
         handover = self._handover
-        by_zrun = self._rank.settings.resume != "never" and any(entry["event"] == "training" for entry in self._entries)
-        can_resume = by_zrun or handover.is_withheld or handover.passed is not None
+        zrun_resumes_framework = self._rank.settings.resume != "never" and any(
+            entry["event"] == "training" for entry in self._entries
+        )
+        # A rename is harmless if zrun resumes a framework, restores the loop (`is_withheld`), or passes the checkpoint.
+        can_resume = zrun_resumes_framework or handover.is_withheld or handover.passed is not None
         needs_files = not can_resume and not self._has_only_exports()
         return SetUpFailure(
             named,
@@ -278,9 +290,11 @@ class EarlierOutput:
         if passed is None:
             return False
         arguments = self._handover.filled_arguments
-        with_others = {entry["error"] for entry in self._failures if entry.get("arguments", arguments) != arguments}
-        if with_others:
-            return own_errors.digest_of(error) not in with_others
+        errors_with_other_arguments = {
+            entry["error"] for entry in self._failures if entry.get("arguments", arguments) != arguments
+        }
+        if errors_with_other_arguments:
+            return own_errors.digest_of(error) not in errors_with_other_arguments
 
         # With nothing to compare, go by whether the error quotes the path, unless that may be the output folder.
         is_output = passed.path == passed.folder and passed.number is None

@@ -1,4 +1,8 @@
-"""Finds the output folders that a job has created, and that hold nothing of others."""
+"""Finds the output folders that a job has created, and that hold nothing of others.
+
+zrun may rename these for a restarted script that refuses to run while they exist. The evidence is the *ledger*, the
+job's log of the files and folders that the script has written.
+"""
 
 import os
 import re
@@ -32,12 +36,18 @@ class OwnFolders:
         self._saved = set(history.replay(entries))
         self._whole = _paths(entries, "saved", "saving", "extra-save")
         """A framework's checkpoints, whose parts need no check."""
-        trainings = {Path(entry["call"].get("directory", "/")) for entry in entries if entry["event"] == "training"}
-        self._outputs = self._saved | self._whole | _paths(entries, "made") | {path.resolve() for path in trainings}
+        training_folders = {
+            Path(entry["call"].get("directory", "/")) for entry in entries if entry["event"] == "training"
+        }
+        self._outputs = (
+            self._saved | self._whole | _paths(entries, "made") | {path.resolve() for path in training_folders}
+        )
+        """The saves, the folders that were made for them, and the frameworks' output directories."""
 
         paths = _paths(entries, CREATED, "written") | _paths(entries, "moved", key="target") | self._outputs
         self._known = {ancestor for path in paths | of_first_start for ancestor in (path, *path.parents)}
 
+        # Never rename a folder that holds the working directory, or zrun's own files.
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
         created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, of_first_start)}
         self._created = {path for path in created if not _holds(path, in_use)}
@@ -52,6 +62,7 @@ class OwnFolders:
         They hold the training's output, or next to nothing. The latter rule spares a data set.
         """
         named_folders = self._found_in(" ".join(arguments))
+        # If the arguments name `outputs/a`, that folder is the candidate, and not all of `outputs`.
         their_parents = {parent for folder in named_folders for parent in folder.parents}
         own_folders = _outermost(
             folder for folder in self._created - their_parents if self._is_own(folder, strict=True)
@@ -74,7 +85,10 @@ class OwnFolders:
         return with_spaces | {folder for folder in self._created if str(folder) in words}
 
     def _is_own(self, folder: Path, *, strict: bool) -> bool:
-        """If all that the job has saved there is gone, someone has put another folder in its place."""
+        """Return whether the folder holds nothing of others, and is still the one that the job has saved to.
+
+        If all that the job has saved there is gone, someone has put another folder in its place.
+        """
         saved = [path for path in self._saved if path.is_relative_to(folder)]
         return (not saved or any(map(Path.exists, saved))) and not self._has_foreign(folder, strict=strict)
 

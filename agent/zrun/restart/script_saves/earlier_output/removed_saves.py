@@ -37,13 +37,14 @@ class RemovedSaves:
         self._entries = entries
         self._kept_now: set[Path] = set()
 
-        last_trained = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
-        # Take over what attempts have kept that ended before their first step. They may have had more ranks.
+        last_trained_attempt = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
+        # An attempt that ended before its first step may have left files in the store, so take those over. It may have
+        # had more ranks, whose files the modulo divides among the present ones.
         self._kept = [
             entry
             for entry in entries
             if entry["event"] == _KEPT
-            and entry["attempt"] > last_trained
+            and entry["attempt"] > last_trained_attempt
             and entry["rank"] % rank.world_size == rank.rank
         ]
 
@@ -58,6 +59,7 @@ class RemovedSaves:
 
     @cached_property
     def _save_folders(self) -> Files:
+        """For each folder that a save has made, one of that save's files."""
         new_folders = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
         files = history.checkpoints(history.replay(self._entries))
         return {path.parent: file for path, file in files.items() if path.parent in new_folders}
@@ -87,6 +89,7 @@ class RemovedSaves:
         if os.path.lexists(path):  # another rank was first, or the set-up has written it again
             return False
         try:
+            # Try to move the file from `place` to `path`, and else copy it.
             kept_files.keep(place, [path], kept_files.move, kept_files.copy)
             place.unlink(missing_ok=True)
         except OSError as error:

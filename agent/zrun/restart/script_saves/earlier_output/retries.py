@@ -49,7 +49,7 @@ class SetUpFailure:
     likely: frozenset[Path] = frozenset()
     """The folders that look like the job's output."""
     says_exists: bool = False
-    """It is a FileExistsError."""
+    """The error, or one that has led to it, is a FileExistsError."""
     is_exit: bool = False
     """The script has chosen to end, so no restart would follow."""
     has_loaded: bool = False
@@ -87,6 +87,7 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     # as its load.
     if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
         return RetryState()
+    # The checkpoint that zrun has passed may be the cause, rather than the folder. So rename nothing yet.
     if (failure.may_be_option or failure.is_from_argument) and not failure.says_exists:
         return RetryState(RetryStage.SUSPECTED)
     if points_at_output or failure.is_exit or state.stage is RetryStage.SUSPECTED:
@@ -105,6 +106,7 @@ def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
     A rank also fails when another has died. So ASIDE needs the coordinator to have found the refusal to be the cause.
     """
     stage = max((proposal.stage for proposal in proposed), default=RetryStage.PLAIN)
+    # The cause begins with "incident" after a fault, and then ends with that fault's class.
     if not cause.startswith("incident") or (stage is RetryStage.ASIDE and not follows_refusal(cause)):
         return RetryState()
     folders = {folder for proposal in proposed if proposal.stage is stage for folder in proposal.folders}
