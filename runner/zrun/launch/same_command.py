@@ -56,6 +56,7 @@ from zrun.launch.supervisor.start import LOCK_STAYS_S
 from zrun.spec.job import JobSpec
 
 _IN_USE: Final = "command.lock"
+"""The lock in `checkpoint.dir` that a command holds, so that no other command adopts its run meanwhile."""
 _POLL_S: Final = 0.25
 
 
@@ -95,8 +96,8 @@ class Command:
     def choose(self) -> RunChoice:
         """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
         earlier = self._runs()
-        is_gone = self.resume and all(run.job != self.resume for run in earlier)
-        if is_gone and (adopted := self._adopt(self.resume or "")):
+        is_requested_run_gone = self.resume and all(run.job != self.resume for run in earlier)
+        if is_requested_run_gone and (adopted := self._adopt(self.resume or "")):
             return adopted
 
         choice = choose_run(self._request(), earlier)
@@ -117,7 +118,7 @@ class Command:
         )
 
     def was_refused(self) -> bool:
-        """Whether the run that this command has continued has turned out to be another training."""
+        """Whether a rank has refused this command's newest run, because the script began another training."""
         return any(run.refusal for run in self.own_runs()[:1])
 
     def record(self, folder: RunFolder, *, unasked: bool = False) -> None:
@@ -130,6 +131,7 @@ class Command:
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
 
+        # A copy in zrun's control folder beside the checkpoints outlives the run directory, and allows an adoption.
         if (directory := self._checkpoint_dir()) is not None:
             with suppress(OSError):  # the ranks report a directory that they cannot write
                 make_shared_folder(directory / manifest.CONTROL)
@@ -154,6 +156,7 @@ class Command:
         """Return how this command differs from the recorded one, or None if they have too little in common."""
         if record.identity is None:
             return self._compare_old(record)
+        # The record's digests are salted with its run's id, so ours must be too.
         return self.invocation.identity.hidden(record.folder.job).compare(record.identity)
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
@@ -244,7 +247,7 @@ class CommandRun(StoredRun):
         )
 
     def _rewritten(self, record: CommandRecord, changed: Differences) -> tuple[str, ...]:
-        """Return the arguments that have the same text as then, and differ only in the content of their file."""
+        """Return the arguments that name the same file as in the recorded command, but whose file has changed."""
         if record.identity is None:
             return ()
         pairs = (
@@ -298,18 +301,19 @@ class CommandRun(StoredRun):
         """The modules and settings files that have changed since the run read them, unless the identity covers them."""
         if "code" in self.command.spec.allow_changed:
             return []
+        # The contents of files that the command itself has written are part of its identity.
         compared = self.command.invocation.written_files(Path(self.command.spec.workdir))
         return [file for file in runs.edited_sources(self.folder) if Path(file) not in compared]
 
     @property
     def deleted(self) -> list[str]:
         """The run's output folders that someone has deleted."""
-        recorded = sources.read(sources.locate(self.folder.root, 0))
+        recorded = sources.read(sources.locate(self.folder.root, 0))  # rank 0's list of paths, each with its kind
         outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
         # A folder that zrun itself has moved aside was not deleted. The ledger, the record of the script's saves, lists
         # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
-        aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
-        outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, aside))]
+        moved_aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
+        outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, moved_aside))]
         return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
 
 
@@ -322,9 +326,9 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
         return True
 
     run_job = run.slurm
-    elsewhere = run_job is not None and (command.slurm is None or run_job.id != command.slurm.id)
-    if run_job and elsewhere and (running := slurm_job.is_running(run_job)) is not None:
-        return running  # also right where locks are not shared
+    is_in_other_slurm_job = run_job is not None and (command.slurm is None or run_job.id != command.slurm.id)
+    if run_job and is_in_other_slurm_job and (running := slurm_job.is_running(run_job)) is not None:
+        return running  # Slurm's answer also holds where the nodes do not see each other's locks
 
     # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while. So
     # outside Slurm, it is ignored for a started run on this command's port, whose first node would have answered.
@@ -337,10 +341,12 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
 def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> JobSpec:
     """Return `spec` with the number of attempts that the run made before it had this directory."""
     stored = read_spec(folder)["torchrun"]
-    earlier = choice.earlier_attempts or (stored["earlier_attempts"] if stored else 0)
-    if spec.torchrun is None or not earlier:
+    earlier_attempts = choice.earlier_attempts or (stored["earlier_attempts"] if stored else 0)
+    if spec.torchrun is None or not earlier_attempts:
         return spec
-    return msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, earlier_attempts=earlier))
+    return msgspec.structs.replace(
+        spec, torchrun=msgspec.structs.replace(spec.torchrun, earlier_attempts=earlier_attempts)
+    )
 
 
 def _was_deleted(output: Path, runs_dir: Path) -> bool:
@@ -350,11 +356,11 @@ def _was_deleted(output: Path, runs_dir: Path) -> bool:
     container.
     """
     with suppress(OSError):
-        nearest = next(path for path in (output, *output.parents) if path.exists())
+        nearest_existing = next(path for path in (output, *output.parents) if path.exists())
         return (
-            nearest != output
-            and nearest.is_relative_to(runs_dir.parent)
-            and nearest.stat().st_dev == runs_dir.stat().st_dev
+            nearest_existing != output
+            and nearest_existing.is_relative_to(runs_dir.parent)
+            and nearest_existing.stat().st_dev == runs_dir.stat().st_dev
         )
     return False
 

@@ -55,7 +55,11 @@ def find_submitted(runs_dir: Path) -> RunFolder | None:
 
 
 def _own_runs(runs_dir: Path) -> list[RunFolder]:
-    """Return the runs of the enclosing Slurm job, newest first."""
+    """Return the runs of the enclosing Slurm job, newest first.
+
+    This leaves out a run that was dropped because it matched an earlier training (`read_match`), and a run with files
+    of another user (`why_foreign`).
+    """
     if slurm_job.from_env() is None:
         return []
 
@@ -68,12 +72,13 @@ def _own_runs(runs_dir: Path) -> list[RunFolder]:
 
 
 def check_not_stopped(folder: RunFolder) -> None:
+    """Raise StoppedError if the user has stopped the run while it was waiting for this allocation."""
     if is_left_to_us(folder) and slurm_record.is_stop_requested(folder):
         raise StoppedError(f"{folder.job} was stopped, so this Slurm job does not continue it")
 
 
 def begin(folder: RunFolder, submission: Submission | None = None) -> None:
-    """Record that the enclosing batch job has begun the run, or that the run has none any more."""
+    """Record that the enclosing batch job has begun the run. Outside a batch job, remove the run's SlurmRecord."""
     job = slurm_job.from_env()
     record = slurm_record.read(folder)
     if job is not None and record is not None and is_left_to_us(folder):
@@ -81,19 +86,20 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
         slurm_record.write(folder, record)
         return
 
+    # This is a new launch of the run, so an earlier `zrun stop` no longer applies.
     slurm_record.withdraw_stop(folder)
     cluster = env.get("SLURM_CLUSTER_NAME")
-    facts = slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S) if job and cluster else {}
-    if job is None or not cluster or facts.get("BatchFlag") == "0":  # Slurm requeues only batch jobs
+    scontrol_fields = slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S) if job and cluster else {}
+    if job is None or not cluster or scontrol_fields.get("BatchFlag") == "0":  # Slurm requeues only batch jobs
         slurm_record.locate(folder).unlink(missing_ok=True)
         return
 
     record = SlurmRecord(
         job=slurm_commands.enclosing_job(),
         cluster=cluster,
-        origin=slurm_commands.origin_of(facts),
+        origin=slurm_commands.origin_of(scontrol_fields),
         restarts=job.restarts,
-        log=facts.get("StdOut", ""),
+        log=scontrol_fields.get("StdOut", ""),
         submission=submission,
     )
     slurm_record.write(folder, record)
@@ -109,7 +115,11 @@ def keep_job_file(folder: RunFolder, file: Path, text: str) -> None:
 
 
 def find_job_file(runs_dir: Path, file: Path) -> str | None:
-    """After a requeue, return the job file as this Slurm job has first read it, unless its batch script writes it."""
+    """After a requeue, return the text that the job file had when this Slurm job first read it.
+
+    Return None if the file is to be read anew: no text was kept, the job's runs have kept different texts, or the batch
+    script may have just written the file.
+    """
     texts = set()
     for folder in _own_runs(runs_dir):
         kept = read_json(folder.root / _JOB_FILE)

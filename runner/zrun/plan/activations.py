@@ -20,10 +20,14 @@ class Shape:
     sequence: int
     item_bytes: float
     deltanet_layers: int = 0
+    """How many of the `layers` are Gated DeltaNet layers. The others use attention."""
     kv_heads: int = 0
+    """The number of key and value heads, or 0 for as many as `heads`."""
     head_width: int = 0
     inner: int = 0
+    """The width of the MLP, or 0 for the usual four times `hidden`."""
     gated: bool = True
+    """Whether the MLP has a gate, as in SwiGLU."""
     dropout: bool = False
     vocabulary: int = 0
     flash: bool = True
@@ -74,6 +78,7 @@ def attention_layer(shape: Shape) -> float:
     """Return an attention layer's activation bytes per token.
 
     With a plain MLP, dropout, quadratic attention and 16 bits this is 34 h + 5 a s (Korthikanti et al. 2022).
+    There h is `hidden`, a is `heads` and s is `sequence`.
     """
     item_bytes = shape.item_bytes
     kv_width = (shape.kv_heads or shape.heads) * shape.width
@@ -83,7 +88,7 @@ def attention_layer(shape: Shape) -> float:
     saved += item_bytes * (q_width + 2 * kv_width)  # q, k, v
     saved += item_bytes * q_width  # input of the output projection
     if shape.flash:
-        saved += 4 * shape.heads  # log-sum-exp of each row
+        saved += 4 * shape.heads  # log-sum-exp of each row, in fp32
     else:
         saved += item_bytes * shape.heads * shape.sequence  # softmax's output
         if shape.dropout:

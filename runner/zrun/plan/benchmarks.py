@@ -39,6 +39,7 @@ class Measurement:
     intra: float
     latency_intra_s: float
     rows: list[dict[str, Any]]
+    """For example `{"link": "intra", "op": "all_reduce", "bytes": 1024, "seconds": 0.0002}`."""
     nodes: int = 1
     inter: float = 0.0
     latency_inter_s: float = 0.0
@@ -74,32 +75,32 @@ def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
     `output["local"]` is the number of ranks per node. `intra` and `inter` are flat lists of seconds: all `sizes` of the
     first of the `ops`, then all of the second, and so on.
     """
-    local = int(output["local"])
+    ranks_per_node = int(output["local"])
     nodes = int(output["nodes"])
-    sizes = [(op, size) for op in output["ops"] for size in output["sizes"]]
+    cases = [(op, size) for op in output["ops"] for size in output["sizes"]]
 
     def rows_of(link: str) -> list[dict[str, Any]]:
         times_s = output[link]  # empty if that link was not measured
         return [
             {"link": link, "op": op, "bytes": size, "seconds": seconds}
-            for (op, size), seconds in zip(sizes, times_s, strict=bool(times_s))
+            for (op, size), seconds in zip(cases, times_s, strict=bool(times_s))
         ]
 
     intra_rows = rows_of("intra")
     inter_rows = rows_of("inter")
-    intra, latency_intra_s = fit_link(intra_rows, local) if intra_rows else (0.0, 0.0)
+    intra, latency_intra_s = fit_link(intra_rows, ranks_per_node) if intra_rows else (0.0, 0.0)
     inter, latency_inter_s = fit_link(inter_rows, nodes) if inter_rows else (0.0, 0.0)
 
     return Measurement(
         host=host,
         measured_at=current_timestamp(timespec="seconds"),
         backend=output["backend"],
-        ranks=local,
+        ranks=ranks_per_node,
         intra=intra,
         latency_intra_s=latency_intra_s,
         rows=intra_rows + inter_rows,
         nodes=nodes,
-        inter=inter * local,
+        inter=inter * ranks_per_node,
         latency_inter_s=latency_inter_s,
     )
 
@@ -120,12 +121,14 @@ def measure_wraps(
     model: str, loss: str, micro_batch: int, ranks: int, python: str, workdir: str, env: Mapping[str, str]
 ) -> dict[str, Any]:
     """Run a few training steps per wrap policy on local ranks. Raises the errors of `subprocesses.run`."""
-    trial = [str(subprocesses.HERE / "wrap_benchmark.py"), model, loss, str(micro_batch), str(ranks)]
+    arguments = [str(subprocesses.HERE / "wrap_benchmark.py"), model, loss, str(micro_batch), str(ranks)]
     hint = (
         f"{model} and {loss} are imported in {workdir} with {python}; the loss must create its input on the default "
         "device"
     )
-    return dict(subprocesses.run_ranks(python, ranks, trial, workdir, env, what="the wrap policy benchmark", hint=hint))
+    return dict(
+        subprocesses.run_ranks(python, ranks, arguments, workdir, env, what="the wrap policy benchmark", hint=hint)
+    )
 
 
 def save_measurement(path: Path, measurement: Measurement) -> None:
@@ -136,8 +139,8 @@ def save_measurement(path: Path, measurement: Measurement) -> None:
 
 def load_measurement(path: Path, host: str | None = None) -> Measurement | None:
     """Return the cached measurement for `host` (default: this machine), if any."""
-    value = read_json(path).get(host or socket.gethostname())
+    cached = read_json(path).get(host or socket.gethostname())
     try:
-        return Measurement(**value) if value else None
+        return Measurement(**cached) if cached else None
     except TypeError:
         return None  # written by another version

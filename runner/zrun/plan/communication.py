@@ -89,23 +89,23 @@ def list_collectives(
     `choice` is a sharding strategy with its group size. The strategy's flags `optimizer`, `gradients` and `parameters`
     say which state it shards. `recipe` gives the bytes per element, and `accumulate` the backward passes per step.
     """
-    parameters = model.params * recipe.gather_bytes
-    gradients = model.trainable * recipe.reduce_bytes
+    parameter_bytes = model.params * recipe.gather_bytes
+    gradient_bytes = model.trainable * recipe.reduce_bytes
     strategy = choice.strategy
     world_ring = group_ring(layout.world, layout)
-    buckets = max(1, -int(-gradients // DDP_BUCKET_BYTES))  # rounded up
+    buckets = max(1, -int(-gradient_bytes // DDP_BUCKET_BYTES))  # rounded up
 
     # The cases are DDP, then ZeRO-1 and ZeRO-2, and then the strategies that shard the parameters too.
     if not strategy.optimizer:
-        collectives = [Collective("all_reduce", "gradients", gradients, buckets, world_ring)]
+        collectives = [Collective("all_reduce", "gradients", gradient_bytes, buckets, world_ring)]
     elif not strategy.parameters:
-        reduces = accumulate if strategy.gradients and sync == "every" else 1
+        reductions = accumulate if strategy.gradients and sync == "every" else 1
         collectives = [
-            Collective("reduce_scatter", "gradients", reduces * gradients, reduces * buckets, world_ring),
+            Collective("reduce_scatter", "gradients", reductions * gradient_bytes, reductions * buckets, world_ring),
             Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, world_ring),
         ]
     else:
-        collectives = _sharded(choice, model, (parameters, gradients), layout, accumulate, sync)
+        collectives = _sharded(choice, model, (parameter_bytes, gradient_bytes), layout, accumulate, sync)
     return [collective for collective in collectives if collective.ring.size > 1 and collective.bytes > 0]
 
 
@@ -117,31 +117,37 @@ def _sharded(
     Each collective is called once per *unit*, which is a module that FSDP wraps. The *root* has the other parameters.
     `sizes` are the bytes of all parameters and of all gradients.
     """
-    parameters, gradients = sizes
+    parameter_bytes, gradient_bytes = sizes
     strategy = choice.strategy
     group = choice.shard_group
     units = len(model.units) + 1  # with the root
     ring = group_ring(group, layout)
-    reduces = accumulate if sync == "every" else 1
+    reductions = accumulate if sync == "every" else 1
 
-    collectives = [Collective("all_gather", "parameters, forward", accumulate * parameters, accumulate * units, ring)]
+    collectives = [
+        Collective("all_gather", "parameters, forward", accumulate * parameter_bytes, accumulate * units, ring)
+    ]
     if strategy.gathers_by_unit:
         # hpZ gathers from a secondary copy of the parameters, which is sharded within the node.
         backward_ring = group_ring(choice.secondary, layout) if choice.secondary else ring
-        # The root stays gathered from its forward on.
-        share = 1 - model.root.params / model.params if model.units else 1.0
+        # Backward gathers only the units again, because the root stays gathered from its forward on.
+        unit_share = 1 - model.root.params / model.params if model.units else 1.0
         calls = accumulate * max(1, units - 1)
         collectives.append(
-            Collective("all_gather", "parameters, backward", accumulate * parameters * share, calls, backward_ring)
+            Collective(
+                "all_gather", "parameters, backward", accumulate * parameter_bytes * unit_share, calls, backward_ring
+            )
         )
 
-    collectives.append(Collective("reduce_scatter", "gradients", reduces * gradients, reduces * units, ring))
-    if strategy.grouped:
+    collectives.append(Collective("reduce_scatter", "gradients", reductions * gradient_bytes, reductions * units, ring))
+    if strategy.grouped:  # each group holds a replica of the model
         # FSDP2 sums over replicas after each backward, MiCS once a step (its 2-hop gradient synchronisation).
-        sums = 1 if strategy.name == "mics" else reduces
+        replica_sums = 1 if strategy.name == "mics" else reductions
         replicas = replica_ring(group, layout)
         collectives.append(
-            Collective("all_reduce", "gradient shards", sums * gradients / group, sums * units, replicas)
+            Collective(
+                "all_reduce", "gradient shards", replica_sums * gradient_bytes / group, replica_sums * units, replicas
+            )
         )
     return collectives
 
@@ -175,15 +181,16 @@ def _flat_cost(collective: Collective, links: Links) -> Cost:
     ring = collective.ring
     rounds = ROUNDS[collective.op]
     spans_nodes = ring.nodes > 1
-    total = rounds * collective.bytes * (ring.size - 1) / ring.size
-    inter = total / ring.local if spans_nodes else 0.0
-    intra = total - inter
+    rank_bytes = rounds * collective.bytes * (ring.size - 1) / ring.size
+    # Only one of a node's ranks sends to the next node, and the result is the mean over all of them.
+    inter = rank_bytes / ring.local if spans_nodes else 0.0
+    intra = rank_bytes - inter
 
     # If the ring spans nodes, each of its hops waits for a link between two of them.
     hops = rounds * (ring.size - 1)
     intra_hops = 0 if spans_nodes else hops
-    intra_s = _intra_node_s(collective, links, total, intra_hops) if ring.local > 1 else 0.0
-    inter_s = _inter_node_s(collective, links, total, hops) if spans_nodes else 0.0
+    intra_s = _intra_node_s(collective, links, rank_bytes, intra_hops) if ring.local > 1 else 0.0
+    inter_s = _inter_node_s(collective, links, rank_bytes, hops) if spans_nodes else 0.0
     if intra_s is None or inter_s is None:
         return Cost(intra, inter, seconds=None, inter_s=0.0)
     return Cost(intra, inter, seconds=max(intra_s, inter_s), inter_s=inter_s if inter_s >= intra_s else 0.0)

@@ -65,8 +65,8 @@ def ettr(interval_s: float, failure_model: FailureModel) -> float:
     exponent = (failure_model.down_s + interval_s + stall) / mttf
     if exponent > 700:
         return 0.0  # exp() would overflow; such a job never completes an interval
-    wall = mttf * math.exp(failure_model.down_s / mttf) * math.expm1((interval_s + stall) / mttf)
-    return interval_s / wall
+    wall_s_per_interval = mttf * math.exp(failure_model.down_s / mttf) * math.expm1((interval_s + stall) / mttf)
+    return interval_s / wall_s_per_interval
 
 
 def closed_form(interval_s: float, failure_model: FailureModel) -> float:
@@ -85,7 +85,7 @@ def best_interval_s(failure_model: FailureModel, *, at_least_s: float = 0.0) -> 
 
 
 DETECTIONS_S: Final = (1.0, 10.0, 60.0, 600.0, 1800.0)
-"""Up to torch's default collective timeouts of 10 (NCCL) and 30 minutes (gloo)."""
+"""The detection times that `sensitivity` tries. The last two are torch's default timeouts for NCCL and gloo."""
 RESTARTS_S: Final = (1.0, 10.0, 60.0, 300.0, 1200.0)
 
 

@@ -40,6 +40,7 @@ class PlanInputs:
     checkpointing: str
     """Activation checkpointing: `none` or `full`."""
     routing: str
+    """How a collective crosses nodes: in one `flat` ring, or `hierarchical`, between nodes and then within each."""
     links: Links
     speed: Speed
     storage: Storage
@@ -47,6 +48,7 @@ class PlanInputs:
     failure_model: FailureModel | None
     """None if the cost of a checkpoint is unknown."""
     origins: dict[str, str] = field(default_factory=dict)
+    """For example `{"detection_s": "assumed"}`."""
     configured_s: float | None = None
     """The job file's `checkpoint.every`, if it is a duration."""
 
@@ -72,7 +74,9 @@ def resolve_inputs(
     checkpointing = plan.checkpointing or "none"
     layout = build_layout(plan.world, plan.ranks_per_node or 8)
 
+    # The checkpoint is estimated twice. Its size needs no bandwidths, and decides whether earlier saves are comparable.
     storage, storage_origins = _storage(plan, measured, estimate_checkpoint(model, recipe, plan.world, Storage()).bytes)
+    # Its times then follow from the bandwidths.
     checkpoint_cost = estimate_checkpoint(model, recipe, plan.world, storage)
     failure_model, origins = _failure_model(plan, layout, checkpoint_cost, measured)
     origins |= storage_origins
@@ -91,7 +95,7 @@ def resolve_inputs(
         checkpointing=checkpointing,
         routing=plan.routing or "flat",
         links=Links(plan.intra, plan.inter, plan.latency_intra_s or 0.0, plan.latency_inter_s or 0.0),
-        speed=Speed(plan.flops, plan.mfu or 0.4),
+        speed=Speed(plan.flops, plan.mfu or 0.4),  # MFU is the share of the peak FLOP/s that the training reaches
         storage=storage,
         saving=checkpoint_cost,
         failure_model=failure_model,
@@ -176,7 +180,7 @@ def _failure_model(
 
     failures = plan.failures
     if failures is None:
-        failures = PUBLISHED["rsc-1"]
+        failures = PUBLISHED["rsc-1"]  # per 1000 node-days, on a research cluster of Meta
         origins["failures"] = "published for RSC-1"
 
     stall = plan.stall_s

@@ -36,8 +36,8 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
         return []
 
     capacity = f"{format_gb(plan['memory_bytes'])} GB per rank"
-    best = (plan["best"] or {}).get("label")
-    advice = f"; {best} would fit" if best else "; no other strategy fits either"
+    best_label = (plan["best"] or {}).get("label")
+    advice = f"; {best_label} would fit" if best_label else "; no other strategy fits either"
     if used is not None:
         need = f"{used['label']} needs {format_gb(used['peak_bytes'])} GB of {capacity}"
         if used["fits"] == "no":
@@ -46,6 +46,7 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
             return [f"memory will be tight: {need}, which leaves too little for fragmentation"]
         return []
 
+    # The job's strategy is unknown, so warn only if nothing fits, or if plain DDP does not.
     smallest = min(plan["choices"], key=lambda row: int(row["peak_bytes"]))
     if smallest["fits"] == "no":
         need = f"{smallest['label']}, the smallest, needs {format_gb(smallest['peak_bytes'])} GB"
@@ -60,18 +61,18 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
 
 def _check_interval(plan: Mapping[str, Any]) -> list[str]:
     ettr = plan["ettr"]
-    saving = plan["checkpoint"]
+    checkpoint_cost = plan["checkpoint"]
     if not ettr or not ettr["configured"]:
         return []
 
     every_s = ettr["configured"]["interval_s"]
-    expected = ettr["configured"]["expected"]
+    configured_ettr = ettr["configured"]["expected"]
     every = f"every {format_duration(every_s)}"
-    if saving["save_s"] and saving["save_s"] > every_s:
-        return [f"a checkpoint takes {format_duration(saving['save_s'])} to write, but is due {every}"]
-    if ettr["interval_s"] and ettr["expected"] - expected > _MIN_ETTR_GAIN:
+    if checkpoint_cost["save_s"] and checkpoint_cost["save_s"] > every_s:
+        return [f"a checkpoint takes {format_duration(checkpoint_cost['save_s'])} to write, but is due {every}"]
+    if ettr["interval_s"] and ettr["expected"] - configured_ettr > _MIN_ETTR_GAIN:
         better = f"every {format_duration(ettr['interval_s'])} it would be {ettr['expected']:.1%}"
-        return [f"with a checkpoint {every}, {expected:.1%} of the time is expected to be productive; {better}"]
+        return [f"with a checkpoint {every}, {configured_ettr:.1%} of the time is expected to be productive; {better}"]
     return []
 
 
@@ -102,17 +103,17 @@ def format_comparison(comparison: Mapping[str, Any]) -> list[str]:
     peak = comparison["peak_bytes"]
     step = comparison["step_s"]
 
-    planned = ""
+    planned_peak = ""
     if peak["planned"] is not None and peak["measured"] <= _MAX_COMPARABLE_RATIO * peak["planned"]:
-        planned = f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
-    floor = ""
+        planned_peak = f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
+    planned_step = ""
     if step["planned_floor"] is not None:
-        floor = f", planned at least {format_short_duration(step['planned_floor'])}"
+        planned_step = f", planned at least {format_short_duration(step['planned_floor'])}"
 
     return [
         f"strategy {comparison['choice'] or 'unknown'}, attempt {comparison['attempt']}",
-        f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {comparison['rank']}){planned}",
-        f"step: {format_short_duration(step['measured'])}{floor}",
+        f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {comparison['rank']}){planned_peak}",
+        f"step: {format_short_duration(step['measured'])}{planned_step}",
         *comparison["remarks"],
     ]
 

@@ -134,7 +134,7 @@ def estimate_peak(
     updated_params = model.trainable / (choice.shard_group if strategy.optimizer else 1)
     optimizer_step = updated_params * recipe.widest_moment_bytes if options.optimizer == "foreach" else 0.0
     if not strategy.gradients:
-        optimizer_step += buffers  # DDP's buckets stay
+        optimizer_step += buffers  # DDP's buckets stay allocated during the optimizer step
 
     state = estimate_persistent(choice, model, recipe)
     return PeakMemory(
@@ -174,8 +174,8 @@ def _transients(choice: Choice, model: Model, recipe: Recipe, options: TrainingO
     else:
         gathered = model.params * recipe.gather_bytes
 
-    buffer = max(unit.trainable for unit in (*model.units, root)) * recipe.reduce_bytes
-    return gathered, gradients, buffer
+    reduce_buffer = max(unit.trainable for unit in (*model.units, root)) * recipe.reduce_bytes
+    return gathered, gradients, reduce_buffer
 
 
 def _largest_unit_backward(model: Model, recipe: Recipe) -> tuple[float, float]:
@@ -186,7 +186,7 @@ def _largest_unit_backward(model: Model, recipe: Recipe) -> tuple[float, float]:
         gathered = (unit.params + prefetched_params) * recipe.gather_bytes
         gradients = unit.trainable * recipe.gather_bytes
         sizes.append((gathered, gradients))
-        prefetched_params = unit.params
+        prefetched_params = unit.params  # backward runs in reverse, so the next unit prefetches this one
     return max(sizes, key=sum, default=(0.0, 0.0))
 
 
@@ -202,8 +202,8 @@ def largest_micro_batch(
 ) -> int:
     """Return the largest micro-batch that fits with headroom, or 0 if none does."""
 
-    def is_too_large(count: int) -> bool:
-        peak = estimate_peak(choice, model, recipe, options, activations, count)
+    def is_too_large(micro_batch: int) -> bool:
+        peak = estimate_peak(choice, model, recipe, options, activations, micro_batch)
         return check_fit(peak.total, memory, options.headroom) != "yes"
 
     bound = 1

@@ -17,6 +17,7 @@ from zrun.core.errors import UsageError
 _MAX_UNITS: Final = 100_000
 _MAX_DEPTH: Final = 8
 _TOKEN: Final = re.compile(r"\s*(?:(\d{1,6})\s*[xX]|(\d{1,19}(?:\.\d{1,9})?[kKMBGT]?)|([(),+]))\s*")
+"""Its three groups are the fields of `_Token`."""
 _SCALE: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
 
 
@@ -36,6 +37,7 @@ class Model:
     trainable: int
     units: tuple[Unit, ...] = ()
     source: str = "params"
+    """Where the size comes from, such as a file's path, for the plan's heading."""
 
     @property
     def root(self) -> Unit:
@@ -80,7 +82,10 @@ def even_units(params: int, layers: int, outside: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Wrap:
-    """Unit sizes in order: `units` as written, and `groups` with each parenthesized list merged into one."""
+    """Unit sizes in order: `units` as written, and `groups` with each parenthesized list merged into one.
+
+    For example, `2x(3,4)` has the units (3, 4, 3, 4) and the groups (7, 7).
+    """
 
     units: tuple[int, ...]
     groups: tuple[int, ...]
@@ -135,9 +140,9 @@ def _parse_term(text: str, tokens: list[_Token], position: int, depth: int) -> t
         return Wrap(inner.units * int(times), inner.groups * int(times)), position
 
     if size:
-        scale = size[-1] if size[-1].isalpha() else ""
-        value = round(float(size.removesuffix(scale)) * _SCALE[scale])
-        return Wrap((value,), (value,)), position + 1
+        suffix = size[-1] if size[-1].isalpha() else ""
+        params = round(float(size.removesuffix(suffix)) * _SCALE[suffix])
+        return Wrap((params,), (params,)), position + 1
 
     if sign == "(":
         inner, position = _parse_sequence(text, tokens, position + 1, depth + 1)

@@ -23,6 +23,7 @@ _INDEX: Final = ".safetensors.index.json"
 _NUMBERED: Final = re.compile(r"^(.*?\.(\d+))\.")
 """Matches a tensor's name up to its first number, such as `model.layers.0`, and captures that number too."""
 _INTEGER_DTYPES: Final = {"I64", "I32", "I16", "I8", "U64", "U32", "U16", "U8", "BOOL"}
+"""Tensors of these dtypes, such as counters and masks, are not counted as parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,10 @@ def from_path(path: Path) -> StoredModel:
 
 
 def _checkpoint(folder: Path) -> StoredModel | None:
-    """Read the size from a manifest. Shard files are unsuitable: they hold partial tensors and optimizer state."""
+    """Read the size from the folder's manifest, or return None if the folder is no zrun checkpoint.
+
+    A checkpoint's shard files are unsuitable, because they hold partial tensors and optimizer state.
+    """
     try:
         return _from_manifest(manifest.read_outline(folder), folder)
     except (OSError, CheckpointError, UnicodeDecodeError):
@@ -79,16 +83,16 @@ def _from_index(path: Path) -> StoredModel:
     """Read the indexed files, or else `total_parameters`. The byte size gives no count, because dtypes vary."""
     try:
         index = json.loads(path.read_text())
-        names = sorted(set(index["weight_map"].values()))
-        total = index.get("metadata", {}).get("total_parameters")
+        file_names = sorted(set(index["weight_map"].values()))
+        total_parameters = index.get("metadata", {}).get("total_parameters")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise UsageError(f"{path} is not a safetensors index: {error}") from error
 
-    files = [path.parent / str(name) for name in names]
+    files = [path.parent / str(name) for name in file_names]
     if all(file.is_file() for file in files):
         return _count_parameters(_read_headers(files), str(path))
-    if isinstance(total, int) and total > 0:
-        return StoredModel(total, (), str(path))
+    if isinstance(total_parameters, int) and total_parameters > 0:
+        return StoredModel(total_parameters, (), str(path))
     missing = next(file.name for file in files if not file.is_file())
     raise UsageError(
         f"{path} refers to the missing file {missing} and has no total_parameters",

@@ -27,7 +27,7 @@ def import_callable(reference: str) -> Callable[..., Any]:
 
 
 def find_module_lists(model: nn.Module, *, outermost: bool) -> list[nn.ModuleList]:
-    """Return the outermost ModuleLists (of superblocks) or the innermost ones (of layers)."""
+    """Return the innermost ModuleLists, which hold layers, or the outermost, which may hold *superblocks* of layers."""
     module_lists = [
         module for module in model.modules() if isinstance(module, nn.ModuleList) and list(module.parameters())
     ]
@@ -70,7 +70,7 @@ def count_activation_bytes(model: nn.Module, loss: Callable[..., Tensor], micro_
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-        loss(model, micro_batch)
+        loss(model, micro_batch)  # autograd calls `pack` for each tensor that it saves
     return sum(tensor.untyped_storage().nbytes() for address, tensor in saved.items() if address not in model_storages)
 
 
@@ -80,6 +80,7 @@ def storage_id(tensor: Tensor) -> int:
 
 
 def probe_model(model_reference: str, loss_reference: str) -> dict[str, Any]:
+    """Return the parameter counts of the `whole` model and of the units of its `wraps`, and any `activations`."""
     with torch.device("meta"):
         model = create_model(model_reference)
     wraps = {
@@ -111,6 +112,7 @@ def create_model(reference: str) -> nn.Module:
 
 
 if __name__ == "__main__":
-    here = Path(__file__).resolve().parent  # Python 3.10 has no -P, and our model.py must not shadow the user's
+    # Python has put this script's folder on sys.path, where our model.py would shadow the user's. 3.10 has no -P.
+    here = Path(__file__).resolve().parent
     sys.path[:] = [str(Path.cwd()), *(entry for entry in sys.path if Path(entry).resolve() != here)]
     Path(sys.argv[3]).write_text(json.dumps(probe_model(sys.argv[1], sys.argv[2])))

@@ -64,6 +64,7 @@ def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
             return _from_counts(plan, earlier.params, earlier.units, earlier.source)
     for measurement in context.measured:
         if isinstance(params := measurement.get("params"), int):
+            # The user's `frozen` takes precedence over the count of trainable parameters that the run has recorded.
             trainable = measurement.get("trainable") if plan.frozen is None else None
             frozen = plan.frozen if not isinstance(trainable, int) else params - trainable
             return _from_counts(replace(plan, frozen=frozen), params, (), f"recorded by run {measurement.get('run')}")
@@ -89,12 +90,14 @@ def _from_counts(plan: Plan, params: int, units: tuple[int, ...], source: str) -
             )
         wrap = parse_wrap(plan.wrap)
         model = build_model(params, frozen, wrap.units, source)
+        # The *groups* merge each parenthesized list of units, as in `16x(3x420M,430M)`. They give a second wrap.
         if wrap.groups == wrap.units:
             return ModelSize(model, {f"{len(wrap.units)} units": model})
         groups = build_model(params, frozen, wrap.groups, source)
         return ModelSize(model, {f"{len(wrap.units)} units": model, f"{len(wrap.groups)} groups": groups})
 
     if not units and plan.layers is not None:
+        # The embedding is in no layer. It is assumed to be at most half of the model.
         embedding_params = min(params // 2, (plan.vocabulary or 0) * (plan.hidden or 0))
         units = tuple(even_units(params, plan.layers, outside=embedding_params))
     model = build_model(params, frozen, units, source)
@@ -126,6 +129,7 @@ def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
     activations = None
     if counted:
         layers = max((len(model.units) for model in wraps.values()), default=1)
+        # The second value is the working memory of one layer's backward pass, taken as an average layer's activations.
         activations = Activations(counted["per_sample"], counted["per_sample"] / layers, counted["fixed"], "counted")
 
     if plan.wrap is not None and plan.wrap not in wraps:
@@ -133,8 +137,8 @@ def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
             f"--wrap {plan.wrap}: {plan.model} has {', '.join(wraps) or 'no list of layers (torch.nn.ModuleList)'}",
             "leave --wrap out, or give --params and the sizes",
         )
-    whole = _model(probe["whole"], [], str(plan.model))
-    chosen = wraps.get(plan.wrap or "layer") or next(iter(wraps.values()), whole)
+    unwrapped = _model(probe["whole"], [], str(plan.model))
+    chosen = wraps.get(plan.wrap or "layer") or next(iter(wraps.values()), unwrapped)
     return ModelSize(chosen, wraps, activations)
 
 

@@ -48,10 +48,10 @@ class RunHistory:
 
     def rates(self, state_bytes: float) -> Rates | None:
         """Estimate bandwidths from the largest saves. Return None if they are too few or too small for this state."""
-        largest = max((save.bytes for save in self.saves), default=0)
-        if largest * _MAX_EXTRAPOLATION < state_bytes:
+        largest_bytes = max((save.bytes for save in self.saves), default=0)
+        if largest_bytes * _MAX_EXTRAPOLATION < state_bytes:
             return None
-        large_saves = [save for save in self.saves if save.bytes * 2 >= largest and save.seconds > 0]
+        large_saves = [save for save in self.saves if save.bytes * 2 >= largest_bytes and save.seconds > 0]
         if len(large_saves) < _MIN_SAMPLES:
             return None
 
@@ -59,7 +59,7 @@ class RunHistory:
         return Rates(
             median(save.bytes / save.seconds for save in large_saves),
             median(staging_rates) if len(staging_rates) >= _MIN_SAMPLES else None,
-            f"{len(large_saves)} saves of up to {largest / 1e9:.3g} GB",
+            f"{len(large_saves)} saves of up to {largest_bytes / 1e9:.3g} GB",
         )
 
 
@@ -81,6 +81,7 @@ def _median_s(incidents: list[dict[str, Any]], key: str) -> float | None:
 
 
 def _saves(verdict: dict[str, Any]) -> Iterable[Save]:
+    """Yield a run's saves to disk. The number of ranks comes from what the run has measured in its first steps."""
     first_steps = verdict.get("measured")
     world = first_steps.get("world") if isinstance(first_steps, dict) else None
     for checkpoint in _get_records(verdict, "checkpoints"):

@@ -20,7 +20,9 @@ class Recipe:
     parameters: str = "bf16"
     gradients: str = "bf16"
     master: str = "fp32"
+    """The dtype of the optimizer's own copy of the weights, or `none`."""
     moments: tuple[str, ...] = ("fp32", "fp32")
+    """One dtype for each value that the optimizer keeps per parameter. Adam keeps two."""
     gather: str = "bf16"
     reduce: str = "bf16"
 

@@ -78,10 +78,12 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
 
 
 def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
+    """Return a row's traffic and times. The step's *floor* assumes that communication and computation overlap."""
     collectives = communication.list_collectives(
         choice, inputs.model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
     )
     cost = communication.total_cost(collectives, inputs.links, inputs.routing)
+    # For comparison, the routing that was not chosen: one flat ring, or separate rings between and within nodes.
     other_routing_cost = communication.total_cost(
         collectives, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat"
     )
@@ -147,6 +149,7 @@ def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[s
 
 
 def _checkpoint(inputs: PlanInputs) -> dict[str, Any]:
+    """Return a checkpoint's cost, with the best interval by Daly's formula and by the simpler one of Young."""
     checkpoint = inputs.saving.to_json() | {"stall_s": None, "interval_s": None, "young_s": None}
     if inputs.failure_model is not None:
         checkpoint |= {
@@ -162,8 +165,9 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
     if failure_model is None:
         return None
 
-    floor = inputs.saving.save_s or 0.0
-    interval = ettr.best_interval_s(failure_model, at_least_s=floor)
+    # A save must end before the next one begins.
+    shortest_interval_s = inputs.saving.save_s or 0.0
+    interval = ettr.best_interval_s(failure_model, at_least_s=shortest_interval_s)
     configured = None
     if inputs.configured_s is not None:
         configured = {"interval_s": inputs.configured_s, "expected": ettr.ettr(inputs.configured_s, failure_model)}
@@ -172,7 +176,7 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
     published = []
     for name, rate in PUBLISHED.items():
         other_model = replace(failure_model, failures=rate)
-        best_s = ettr.best_interval_s(other_model, at_least_s=floor)
+        best_s = ettr.best_interval_s(other_model, at_least_s=shortest_interval_s)
         expected = ettr.ettr(best_s, other_model)
         published.append(
             {"rate": name, "failures_per_1000_node_days": rate, "interval_s": best_s, "expected": expected}
@@ -196,6 +200,7 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
 
 
 def _finite(value: float) -> float | None:
+    """Replace infinity, which JSON cannot hold, with None."""
     return value if math.isfinite(value) else None
 
 

@@ -63,6 +63,7 @@ class Choice:
 
     @property
     def label(self) -> str:
+        """The row's name: `zero3`, `hsdp 8` for groups of 8, or `hpz /8` for a secondary copy over 8 ranks."""
         if self.secondary:
             return f"{self.strategy.name} /{self.secondary}"
         return f"{self.strategy.name} {self.shard_group}" if self.strategy.grouped else self.strategy.name
@@ -94,7 +95,7 @@ def list_choices(layout: Layout) -> list[Choice]:
         if strategy.grouped:
             choices += [Choice(strategy, size) for size in groups]
         elif strategy.name == "hpz":
-            # A secondary copy over all ranks would be the primary one.
+            # The secondary copy is meant to avoid traffic between nodes, so its group must fit into one node.
             choices += [Choice(strategy, layout.world, size) for size in groups if size <= layout.per_node]
         else:
             choices.append(Choice(strategy, layout.world if strategy.optimizer else 1))

@@ -59,17 +59,20 @@ def format_short_duration(seconds: float | None) -> str:
 def format_heading(plan: dict[str, Any]) -> list[str]:
     recipe = plan["recipe"]
     model = plan["model"]
-    sizes = recipe["bytes_per_parameter"]
+    item_bytes = recipe["bytes_per_parameter"]
     trainable = "" if model["trainable"] == model["params"] else f", {model['trainable']:,} trainable"
-    total_bytes = plan["params"] * sizes["parameters"] + model["trainable"] * (sizes["total"] - sizes["parameters"])
-    parts = [f"{name} {recipe[name]}" for name in ("parameters", "gradients", "master")]
-    parts.append(f"moments {'+'.join(recipe['moments']) or 'none'}")
+    # Only trainable parameters have gradients and optimizer state.
+    total_bytes = plan["params"] * item_bytes["parameters"] + model["trainable"] * (
+        item_bytes["total"] - item_bytes["parameters"]
+    )
+    dtypes = [f"{name} {recipe[name]}" for name in ("parameters", "gradients", "master")]
+    dtypes.append(f"moments {'+'.join(recipe['moments']) or 'none'}")
     ranks = f"{plan['world']} ranks on {plan['nodes']} node(s)"
 
     lines = [
         f"{plan['params']:,} parameters{trainable} ({model['source']}); {ranks}",
         (
-            f"recipe {recipe['name']}: {', '.join(parts)}; {sizes['total']:g} bytes per parameter, "
+            f"recipe {recipe['name']}: {', '.join(dtypes)}; {item_bytes['total']:g} bytes per parameter, "
             f"{format_gb(total_bytes)} GB in total"
         ),
     ]
@@ -106,6 +109,7 @@ def _wraps(plan: dict[str, Any]) -> list[str]:
 
 
 def _measured(trial: dict[str, Any] | None) -> list[str]:
+    """Return the lines for the timings of `--measure-wrap`, if that benchmark was run."""
     if trial is None:
         return []
 
@@ -122,16 +126,20 @@ def _measured(trial: dict[str, Any] | None) -> list[str]:
 
 def _batch(batch: dict[str, Any]) -> list[str]:
     tokens = f" = {batch['tokens']:,} tokens" if batch["tokens"] else ""
-    times = f" x {batch['sequence']} tokens" if batch["sequence"] else ""
-    factors = f"{batch['ranks']} ranks x {batch['micro_batch']} x {batch['accumulate']} accumulation steps{times}"
+    sequence_factor = f" x {batch['sequence']} tokens" if batch["sequence"] else ""
+    factors = (
+        f"{batch['ranks']} ranks x {batch['micro_batch']} x {batch['accumulate']} accumulation steps{sequence_factor}"
+    )
     lines = [f"global batch: {factors} = {batch['samples']:,} samples{tokens}"]
 
     for other in batch["other_worlds"]:
         if accumulate := other["same_batch_accumulate"]:
-            keep = f"stays the same with {accumulate} accumulation step(s)"
+            alternative = f"stays the same with {accumulate} accumulation step(s)"
         else:
-            keep = "needs another micro-batch size to stay the same"
-        lines.append(f"  with {other['ranks']} ranks it becomes {other['grows_to_samples']:,} samples, or {keep}")
+            alternative = "needs another micro-batch size to stay the same"
+        lines.append(
+            f"  with {other['ranks']} ranks it becomes {other['grows_to_samples']:,} samples, or {alternative}"
+        )
     return lines
 
 

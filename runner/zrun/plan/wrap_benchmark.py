@@ -20,7 +20,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.profiler import ProfilerActivity, profile
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that it shadows none of the user's modules
+# Make zrun importable in the job's interpreter. Its folder comes last, so that it shadows none of the user's modules.
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from zrun.plan.model_probe import create_model, find_units, import_callable
 
@@ -57,9 +58,10 @@ def select_by_size(model: nn.Module) -> list[str]:
     wrapped: list[str] = []
 
     def left(name: str, module: nn.Module) -> int:
-        """Return the number of the module's parameters that remain unwrapped."""
+        """Add the large modules of this subtree to `wrapped`, and return how many parameters remain unwrapped."""
         own = sum(parameter.numel() for parameter in module.parameters(recurse=False))
         unwrapped = own + sum(left(f"{name}.{key}" if name else key, child) for key, child in module.named_children())
+        # The root, whose name is empty, is always wrapped. A container has no forward, so FSDP cannot wrap it.
         if name and unwrapped >= threshold and not isinstance(module, nn.ModuleList | nn.ModuleDict):
             wrapped.append(name)
             return 0
@@ -75,9 +77,9 @@ def benchmark_policy(
     """Time a few steps after a warm-up step, then profile one more. Call on every rank."""
     torch.manual_seed(0)
     model = create_model(model_name).to(device)
-    parts = dict(model.named_modules())
+    modules = dict(model.named_modules())
     for name in names:
-        fully_shard(parts[name])
+        fully_shard(modules[name])
     fully_shard(model)
 
     loss: Callable[[nn.Module, int], Tensor] = import_callable(loss_name)
@@ -93,6 +95,7 @@ def benchmark_policy(
 
     times_s = [time_step(step, device) for _ in range(STEPS + 1)]
 
+    # On a CPU, the profiler sees only a step's own allocations. So count what stays allocated between steps.
     optimizer.zero_grad()
     resident = local_bytes(model.parameters()) + local_bytes(
         value for state in optimizer.state.values() for value in state.values()
@@ -126,7 +129,7 @@ def profile_step(step: Step, resident: int, device: torch.device) -> tuple[int, 
     allocated = peak = 0
     for event in events:
         if event.name() == "[memory]":
-            allocated += event.nbytes()
+            allocated += event.nbytes()  # negative when memory is freed
             peak = max(peak, allocated)
     return (torch.cuda.max_memory_allocated() if cuda else resident + peak), dict(calls)
 

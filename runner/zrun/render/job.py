@@ -46,10 +46,10 @@ _YAML_BOOLEANS: Final = frozenset({"y", "n", "yes", "no", "on", "off"})
 def render(request: RenderRequest) -> RenderResult:
     """Return the Job's manifest, with hints for the user. Raises UsageError for invalid options."""
     flags = options(request.options)
-    spec = job_spec(request, flags)
+    kubernetes_spec = job_spec(request, flags)
     name = object_name(request, "")
-    manifest = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata(name, flags), "spec": spec}
-    return RenderResult(manifests(manifest), tuple(hints(request, flags, spec)))
+    manifest = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata(name, flags), "spec": kubernetes_spec}
+    return RenderResult(manifests(manifest), tuple(hints(request, flags, kubernetes_spec)))
 
 
 def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
@@ -61,7 +61,8 @@ def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
 
     container = pod["spec"]["containers"][0]
     container["image"] = flags.get("--image") or request.spec.image or container.get("image", ClusterConfig().image)
-    if container["image"] == ClusterConfig().image:  # built locally, but Kubernetes always pulls the tag `latest`
+    # The default image is built locally, but Kubernetes would always try to pull its tag `latest`.
+    if container["image"] == ClusterConfig().image:
         container.setdefault("imagePullPolicy", "IfNotPresent")
     add_token_container(pod, request.spec.name)
 
@@ -69,12 +70,13 @@ def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
         codes = {"containerName": CONTAINER, "operator": operator, "values": [int(code) for code in FINAL_CODES]}
         return {"action": action, "onExitCodes": codes}
 
+    # Kubernetes sets this condition when it ends a pod itself, as in a drain or a preemption.
     disrupted = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
     return {
         "completionMode": "Indexed",
         "parallelism": _pod_count(request),
         "completions": _pod_count(request),
-        "successPolicy": {"rules": [{"succeededIndexes": "0"}]},
+        "successPolicy": {"rules": [{"succeededIndexes": "0"}]},  # pod 0 exits with the job's result
         # Also makes the delay before a replacement grow with that pod's failures, not with those of all pods.
         "backoffLimitPerIndex": OTHER_FAILURES,
         "maxFailedIndexes": 0,
@@ -170,6 +172,7 @@ def hints(request: RenderRequest, flags: dict[str, str], job: dict[str, Any]) ->
     """Yield the cluster's prerequisites and warnings about likely omissions."""
     spec = request.spec
     container = job["template"]["spec"]["containers"][0]
+    # A POD_LOCAL volume is deleted with its pod, so it cannot hold checkpoints.
     lasting_mounts = [
         mount.get("mountPath") for mount in container.get("volumeMounts", []) if mount.get("name") not in POD_LOCAL
     ]

@@ -14,7 +14,7 @@ from zrun.render.pods import CONTAINER
 
 _EXAMPLE: Final = "write it like a Pod, for example `spec: {containers: [{resources: {requests: {cpu: 32}}}]}`"
 _ONE_SOURCE: Final = frozenset({"env", "volumes"})
-"""Items of these lists have exactly one source, so the user's item replaces ours."""
+"""In these lists the user's item replaces ours. Merging could give it two sources, such as `value` and `valueFrom`."""
 
 
 def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
@@ -26,6 +26,7 @@ def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
     spec = template.get("spec", {})
     match spec.get("containers", [{}]):
         case [dict() as container]:
+            # With the generated container's name, the user's container merges into that one.
             spec["containers"] = [container | {"name": CONTAINER}]
         case _:
             hint = "put sidecars under initContainers with `restartPolicy: Always`, so that they end with the job"
@@ -84,18 +85,20 @@ def _merge(ours: Any, theirs: Any, key: str) -> Any:
 
 
 def _merge_list(ours: list[Any], theirs: list[Any], key: str) -> list[Any]:
+    """Merge two lists of mappings. A list of plain values, such as `capabilities.drop`, is replaced by the user's."""
     if not all(isinstance(item, dict) for item in ours):
         return theirs
     if not all(isinstance(item, dict) for item in theirs):
         raise TypeError(f"the items of {key} must be mappings")
-    if key == "nodeSelectorTerms":  # terms are alternatives, but both sides' requirements must hold
+    # A node need only match one term. So each of ours is combined with each of theirs, and both sides' demands hold.
+    if key == "nodeSelectorTerms":
         return [_merge(our_term, their_term, key) for our_term in ours for their_term in theirs]
 
-    identity = "mountPath" if key == "volumeMounts" else "name"
-    positions = {item[identity]: position for position, item in enumerate(ours) if identity in item}
+    id_key = "mountPath" if key == "volumeMounts" else "name"
+    positions = {item[id_key]: position for position, item in enumerate(ours) if id_key in item}
     merged = list(ours)
     for item in theirs:
-        if (position := positions.get(item.get(identity))) is None:
+        if (position := positions.get(item.get(id_key))) is None:
             merged.append(item)
         else:
             merged[position] = item if key in _ONE_SOURCE else _merge(ours[position], item, key)

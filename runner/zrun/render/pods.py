@@ -39,7 +39,10 @@ _PRE_STOP: Final = (
     f'echo "Kubernetes ends pod $POD_NAME on $NODE_NAME (drain, eviction, preemption or deletion)"; }}'
     f" | head -n 1 > {NOTICE}"
 )
-"""The preStop hook, which records why the pod ends. Override with `kubectl annotate pod POD zrun/notice=TEXT`."""
+"""The preStop hook, which writes to NOTICE why the pod ends.
+
+`sed` prints the text of `kubectl annotate pod POD zrun/notice=TEXT`, if any, and `echo` a default. The first line wins.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +90,7 @@ def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: lis
         ],
     }
 
-    if any(terms := _node_selector_terms(spec.placement)):
+    if any(terms := _node_selector_terms(spec.placement)):  # without a placement, the only term is empty
         requirement = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
         pod["affinity"] = {"nodeAffinity": requirement}
     labels = {"app.kubernetes.io/name": "zrun-agent", "app.kubernetes.io/part-of": "zrun"}  # for the network policy
@@ -97,7 +100,8 @@ def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: lis
 def add_token_container(pod: dict[str, Any], name: str) -> None:
     """Add the only container that sees the admin token. It derives the token of the job `name`, and exits.
 
-    It takes whatever the training container needs to find zrun and to pass a quota, so call this last.
+    It copies the training container's image, variables, mounts, CPUs and memory, so that it finds zrun and passes a
+    resource quota. Therefore call this after all changes to that container.
     """
     main = copy.deepcopy(pod["spec"]["containers"][0])
     inherited_keys = ("image", "imagePullPolicy", "securityContext", "envFrom")
@@ -134,6 +138,7 @@ def literal(word: str) -> str:
 
 def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dict[str, Any]:
     """Return a container in which zrun is PID 1, forwarding signals and reaping orphans."""
+    # With `--once`, a replacement pod does not repeat a run that has finished under this Kubernetes Job.
     launch = ["zrun", "launch", "/etc/zrun/pod/job.yaml", "--on", "kubernetes", "--once", "$(JOB_UID)"]
     secrets = [
         {"name": name, "valueFrom": {"secretKeyRef": {"name": secret_name(spec), "key": name}}}
@@ -222,4 +227,5 @@ def _probe(test: str, period_s: int, failures: int) -> dict[str, Any]:
 
 
 def _field(name: str, path: str) -> dict[str, Any]:
+    """Return a variable that Kubernetes fills from the pod's own field at `path`."""
     return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}

@@ -71,7 +71,8 @@ def render(request: RenderRequest) -> RenderResult:
     """Return the batch script, with hints for the user. Raises UsageError for options that contradict the job file."""
     flags = job_options(request.spec) | _options(request.options)
     hints: list[str] = []
-    # The order matters: `_wants_no_kill` looks for container options, which `_agent_options` removes from `flags`.
+    # Both calls may append to `hints`. `_agent_options` also removes the container options from `flags`, so it must
+    # come after `_wants_no_kill`, which looks for them.
     no_kill = _wants_no_kill(request.spec, flags, hints)
     agents = _agent_options(request, flags, hints)
     _check_time(request.spec, flags.get("--time"))
@@ -109,7 +110,7 @@ def _here_documents(request: RenderRequest) -> tuple[list[str], str]:
         (the variables)
         END
     """
-    # The second ends in the descriptor 3, so that its here-document becomes `3<<'END'`.
+    # The last `3` joins the `<<` that follows it, and so puts the variables on descriptor 3.
     contents = {"--stdin ": request.text, "--env-file /dev/fd/3 3": format_env_file(request.variables)}
     words = []
     documents = ""
@@ -130,6 +131,7 @@ def _here_documents(request: RenderRequest) -> tuple[list[str], str]:
 def array_tasks(array: str) -> list[str]:
     """Return the tasks that a value of `--array` names, such as `0-6:2,9%2`. Raises UsageError."""
     tasks: set[int] = set()
+    # Each part is FIRST[-LAST[:STEP]]. The `%2` only limits how many tasks run at once.
     for part in array.partition("%")[0].strip("[]").split(","):
         span = re.fullmatch(r"(\d{1,7})(?:-(\d{1,7})(?::([1-9]\d*))?)?", part)
         numbers = range(int(span[1]), int(span[2] or span[1]) + 1, int(span[3] or 1)) if span else range(0)
@@ -164,6 +166,7 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
 
 def _enroot_name(image: str) -> str:
     """Write `REGISTRY/NAME` as `REGISTRY#NAME`. Before 4.0, enroot would look for it on Docker Hub."""
+    # A registry looks like `localhost`, `nvcr.io` or `host:5000`. A name with `#` and a .sqsh file stay as they are.
     registry = re.match(r"(localhost|\w[\w-]*(\.[\w-]+)+|[\w.-]+:\d+)/(?!.*(#|\.sqsh$))", image)
     if registry is None:
         return image
@@ -183,7 +186,7 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
     """Yield (option, value, comment) for each directive that the user has not overridden."""
     spares = spec.placement.spares
     need = spec.resources
-    wait_s = spec.preempt.grace_s + MARGIN_S
+    lead_s = spec.preempt.grace_s + MARGIN_S
     nodes = str(spec.nodes_max + spares)
     if spec.nodes_min < spec.nodes_max and not spec.placement.hosts:
         nodes = f"{spec.nodes_min + spares}-{nodes}"
@@ -206,8 +209,8 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
 
     other_memory_flags = flags.keys() & {"--mem-per-cpu", "--mem-per-gpu"}  # sbatch takes only one of the three
     if (need.memory_bytes or takes_whole_nodes) and not other_memory_flags:
-        request = f"{math.ceil(need.memory_bytes / 2**20)}M" if need.memory_bytes else "0"
-        directives.append(("--mem", request, "" if need.memory_bytes else "all"))
+        memory = f"{math.ceil(need.memory_bytes / 2**20)}M" if need.memory_bytes else "0"
+        directives.append(("--mem", memory, "" if need.memory_bytes else "all"))
     if need.gpus:
         directives.append(("--gpus-per-node", str(need.gpus), ""))
 
@@ -215,7 +218,8 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
         ("--output", f"{spec.name}-%j.log", ""),
         ("--open-mode", "append", "one log, however often the job is requeued"),
         ("--requeue", None, "requeue and resume if a node fails"),
-        ("--signal", f"B:USR1@{wait_s:.0f}", "preempt.grace and a minute before the time limit"),
+        # `B:` sends the signal to the batch script alone, whose trap passes it on.
+        ("--signal", f"B:USR1@{lead_s:.0f}", "preempt.grace and a minute before the time limit"),
     ]
     if no_kill:
         directives.append(("--no-kill", None, "keep the allocation if a node other than the first fails"))
@@ -311,6 +315,7 @@ def _hints(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[str]:
 
     if not spec.resources.gpus and not any(name.startswith(("--gpus", "--gres", "--tres")) for name in flags):
         yield "no GPUs requested: set `resources: {gpus: N}`, or `slurm: {options: --gres=gpu:N}`"
+    # A multiple of 10^9 bytes suggests that the user wrote `GB`, and may have meant Slurm's binary `G`.
     if (memory := spec.resources.memory_bytes) and not memory % 10**9 and "--mem" not in flags:
         count = memory // 10**9
         yield f"resources.memory is {count}GB, which is 7 % less than Slurm's --mem={count}G: write {count}G for that"
@@ -376,10 +381,10 @@ def _check_time(spec: JobSpec, limit: str | None) -> None:
     except Wrong:
         return  # sbatch reports the invalid value
 
-    wait_s = spec.preempt.grace_s + MARGIN_S
-    if 0 < limit_s <= 2 * wait_s:  # to Slurm 0 is no limit
+    lead_s = spec.preempt.grace_s + MARGIN_S
+    if 0 < limit_s <= 2 * lead_s:  # to Slurm 0 is no limit
         raise UsageError(
-            f"--time={limit} leaves no time for training: ranks save {wait_s:.0f} s before the limit",
+            f"--time={limit} leaves no time for training: ranks save {lead_s:.0f} s before the limit",
             "request more time, or `--set preempt.grace=DURATION` to the time a save takes",
         )
 

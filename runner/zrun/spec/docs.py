@@ -63,6 +63,7 @@ def render_docs() -> str:
 
 
 def _sections(field: Field, path: str) -> list[str]:
+    """Return the sections for a field that is a block, such as `restart`, and for the blocks inside it."""
     if not isinstance(field.kind, Block):
         return []
 
@@ -90,7 +91,7 @@ def _table(block: Block) -> str:
 
 
 def _name_value(expects: str) -> str:
-    """Shorten what an error message expects to a name, for which the page's first table shows the spellings."""
+    """Shorten a type's description from error messages for the table: `a duration such as 90s` becomes `duration`."""
     name = re.sub(r"(duration|size) such as .*?(?=, or |$)", r"\1", expects)
     name = re.sub(r"^a number of \w+( or samples)?$", "number", name)
     return name.replace("true or false", "boolean").removeprefix("a ").removeprefix("an ")
@@ -108,9 +109,11 @@ def _budgets() -> str:
 
 
 def _effects_table() -> str:
+    """Return the table of the fields that work only with some kinds of script, with one row for each set of kinds."""
     by_kinds: dict[Script, list[str]] = {}
     for entry, effect in EFFECTS.items():
         if effect is not ALWAYS:
+            # An entry begins with a field's name, which is put in backticks.
             by_kinds.setdefault(effect.on, []).append(re.sub(r"^\S+", r"`\g<0>`", entry))
     rows = [f"| {', '.join(entries)} | {name_kinds(kinds)} |" for kinds, entries in by_kinds.items()]
     return "\n".join(["| Fields | Have an effect only with |", "|---|---|", *rows]) + "\n"

@@ -68,10 +68,11 @@ def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], p
         problems.add(find(root, "workdir"), f"workdir: {reason} {spec.workdir}")
         return
 
-    installed = "/" not in spec.run[0] and shutil.which(spec.run[0], path={**caller, **spec.env}.get("PATH"))
-    needs_file = spec.run[0] != "-m" and not (installed and spec.launcher == "exec")
+    program_on_path = "/" not in spec.run[0] and shutil.which(spec.run[0], path={**caller, **spec.env}.get("PATH"))
+    # A module needs no file in the workdir. Nor does a program on PATH, if `launcher: exec` allows running it.
+    needs_file = spec.run[0] != "-m" and not (program_on_path and spec.launcher == "exec")
     if needs_file and (reason := _why_missing((workdir / spec.run[0]).is_file, "no file")):
-        hint = f"to run {installed} once per rank, set launcher: exec" if installed else _script_hint(spec)
+        hint = f"to run {program_on_path} once per rank, set launcher: exec" if program_on_path else _script_hint(spec)
         problems.add(find(root, "run"), f"run: {reason} {workdir / spec.run[0]}", suggestion=hint)
     _check_python(spec, find(root, "python"), caller, problems)
 
@@ -110,9 +111,10 @@ def with_active_python(spec: JobSpec, caller: Mapping[str, str]) -> JobSpec:
         return replace(spec, active_python=python)
 
     if spec.once_per_node and spec.launcher == "exec":
-        return replace(spec, active_python=sys.executable)  # it only holds a program, which finds its own Python
+        # The rank only starts a program, which finds its own Python. zrun's interpreter is enough for that.
+        return replace(spec, active_python=sys.executable)
     if spec.setup:
-        return spec  # that may activate another, or install torch
+        return spec  # the setup commands may activate another Python, or install torch
     hint = "zrun is installed apart and uses the Python on your PATH: activate the training environment, or set python"
     raise SpecError(f"{python}: {problem}", hint)
 
@@ -155,6 +157,7 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
         )
         return
 
+    # This process can answer for itself, unless a variable such as PYTHONPATH changes what the ranks would import.
     if _is_this_python(python) and not any(name.startswith("PYTHON") for name in spec.env) and _has_supported_torch():
         return  # starting a probe would only delay the launch
     answer = _probe_python(python, spec.workdir, {**caller, **spec.env})
@@ -165,13 +168,14 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
 
     version, torch = answer
     if spec.setup or (torch == "none" and spec.python is None):
-        torch = "unknown"  # the setup commands may install or upgrade it, and zrun's own may not be the ranks'
+        # Do not judge this torch. The setup may install or upgrade it, and the ranks may not use zrun's interpreter.
+        torch = "unknown"
     if problem := _describe_problem(version, torch):
         raise SpecError(f"{python}: {problem}")
 
 
 def _is_this_python(python: str) -> bool:
-    """A virtual environment's Python is a link to another, so the folders must match too."""
+    """Whether `python` is our interpreter. Virtual environments link to one binary, so the folders must match too."""
     path = Path(python)
     return path.parent == Path(sys.executable).parent and path.samefile(sys.executable)
 
@@ -223,8 +227,8 @@ def _probe_python(python: str, workdir: str, caller: Mapping[str, str]) -> tuple
     lines = [line.strip() for line in output_lines if line.strip()]
     if code == 0 and lines and (answer := _ANSWER.fullmatch(lines[-1])):
         return answer[1], answer[2]
-    how = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
-    return f"{how}, {quoted(lines[-1]) if lines else 'no output'}"
+    ending = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
+    return f"{ending}, {quoted(lines[-1]) if lines else 'no output'}"
 
 
 def _read_output(child: subprocess.Popen[bytes], deadline: float) -> bytes:
@@ -236,8 +240,8 @@ def _read_output(child: subprocess.Popen[bytes], deadline: float) -> bytes:
     output = b""
     with selectors.DefaultSelector() as selector:
         selector.register(child.stdout, selectors.EVENT_READ)
-        while len(output) < _MAX_OUTPUT and (left := deadline - time.monotonic()) > 0:
-            if selector.select(left):
+        while len(output) < _MAX_OUTPUT and (left_s := deadline - time.monotonic()) > 0:
+            if selector.select(left_s):
                 chunk = os.read(child.stdout.fileno(), _MAX_OUTPUT)
                 if not chunk:
                     break

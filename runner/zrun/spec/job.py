@@ -77,7 +77,7 @@ class Watchdog(_Data, frozen=True):
     """None: the timeout of the process group."""
     node_check_s: float | None = NODE_CHECK_S
     replace_straggler_s: float | None = None
-    """For these two, None means off."""
+    """For `node_check_s` and `replace_straggler_s`, None means off."""
     node_check_at_start: bool = False
 
 
@@ -183,6 +183,7 @@ class Logs(_Data, frozen=True):
 class Plan(_Data, frozen=True):
     """Inputs of `zrun plan`; None means unspecified. Bandwidths are bytes per second, and fractions are 0 to 1."""
 
+    # The model
     params: int | None = None
     frozen: int | None = None
     model: str | None = None
@@ -198,10 +199,14 @@ class Plan(_Data, frozen=True):
     dropout: bool | None = None
     vocabulary: int | None = None
     wrap: str | None = None
+
+    # The ranks and their memory
     world: int | None = None
     ranks_per_node: int | None = None
     memory_bytes: int | None = None
     headroom: float | None = None
+
+    # The training
     recipe: str | None = None
     strategy: Literal["ddp", "zero1", "zero2", "zero3", "fsdp-noreshard", "hsdp", "hpz", "mics"] | None = None
     optimizer: Literal["foreach", "fused", "loop"] | None = None
@@ -212,6 +217,8 @@ class Plan(_Data, frozen=True):
     sequence: int | None = None
     checkpointing: Literal["none", "full"] | None = None
     attention: Literal["flash", "quadratic"] | None = None
+
+    # The speeds of the network, the devices and the storage
     routing: Literal["flat", "hierarchical"] | None = None
     intra: float | None = None
     inter: float | None = None
@@ -221,6 +228,8 @@ class Plan(_Data, frozen=True):
     mfu: float | None = None
     storage: float | None = None
     staging: float | None = None
+
+    # Failures and their cost
     failures: float | None = None
     """Failures per 1000 node-days."""
     detection_s: float | None = None
@@ -249,7 +258,7 @@ class Torchrun(_Data, frozen=True):
     earlier_attempts: int = 0
     """How many attempts the run made in a run directory that is gone. Its checkpoints bear their numbers."""
     taken_over: bool = False
-    """A user's command has reached a launcher, and has spent some time on the way."""
+    """The job comes from a launcher that the user's command has reached, and that zrun has taken over."""
     options: dict[str, str] = {}
     """zrun's options that are not fields, such as `fresh`. They also apply to the launches that the command makes."""
     no_defaults: tuple[str, ...] = ()
@@ -280,6 +289,8 @@ class JobSpec(_Data, frozen=True):
     launcher: Launcher = "auto"
     seed: int = 0
     rng: Literal["derived", "stream"] = "derived"
+
+    # The blocks of job.yaml. `plan` and `slurm` follow below.
     standby: Standby = Standby()
     resources: Resources = Resources()
     placement: Placement = Placement()
@@ -290,6 +301,7 @@ class JobSpec(_Data, frozen=True):
     preempt: Preempt = Preempt()
     notify: list[Notify] = []
     logs: Logs = Logs()
+
     max_duration_s: float | None = None
     stop_grace_s: float = STOP_GRACE_S
     plan: Plan = Plan()
@@ -300,7 +312,7 @@ class JobSpec(_Data, frozen=True):
     """The job sets `seed`, so scripts that do not use zrun's API are seeded too."""
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
     observe: bool = False
-    """The other fields already agree with it; see `apply_observe`."""
+    """zrun only reports faults. `apply_observe` has already switched off the fields that would make it act."""
     disable_hooks: list[str] = []
     torchrun: Torchrun | None = None
     """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
@@ -324,7 +336,7 @@ class JobSpec(_Data, frozen=True):
 
     @property
     def may_launch(self) -> bool:
-        """Whether the job's size leaves the number of ranks to a launcher that `run` reaches."""
+        """Whether `run` may start ranks through a launcher of its own, since the job does not ask for several."""
         return self.once_per_node or (self.nproc_per_node in (1, "auto") and not self.joins_tasks)
 
     @property
@@ -375,6 +387,7 @@ def spec_from_dict(value: dict[str, Any]) -> JobSpec:
 
 def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
     """Return `spec` for resuming the run `stored`. A seeded run stays seeded, or its random splits would change."""
+    # 0.1.0 stored no `seed_explicit`, and seeded every job.
     return msgspec.structs.replace(spec, seed_explicit=True) if stored.get("seed_explicit", "seed" in stored) else spec
 
 

@@ -70,17 +70,18 @@ def load_job(
     caller = environment.snapshot() if caller_env is None else caller_env
     caller = {**caller, **(env_file or {})}
     source = read_source(path) if text is None else Source(shorten(str(path)), text)
-    problems = Problems(paths())
+    problems = Problems(paths())  # it gets the dotted names of all fields, to suggest one for a typo
     root = _root(source, problems)
-    env_options = variables(env, caller, problems)
+    env_options = variables(env, caller, problems)  # a bare `-e NAME` takes its value from the caller
     folder = path.absolute().parent
     if root is None:
         raise _to_error(path, problems, Redactor())
 
+    # JOB is the field table, which describes every field of a job.
     root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
     secrets = list_secrets(root)
     env_options = {name: value for name, value in (env_file or {}).items() if name not in secrets} | env_options
-    redactor = Redactor(caller.get(name, "") for name in secrets)
+    redactor = Redactor(caller.get(name, "") for name in secrets)  # keeps the secrets' values out of all messages
 
     def notify_safely(text: str) -> None:
         notify(redactor.shortened(text))
@@ -93,6 +94,7 @@ def load_job(
     if problems.count or spec is None:
         raise _to_error(path, problems, redactor)
 
+    # The spec will be stored. So replace its secrets' values with references, and warn of those that stay exposed.
     spec = hide_secrets(spec, caller)
     for warning in describe_exposed(spec, caller):
         notify(warning)
@@ -103,6 +105,7 @@ def load_command(
     command: Translation, name: str, overrides: Sequence[str] = (), *, on_this_machine: bool = False
 ) -> JobSpec:
     """Build a job from a translated command line, without a job file. Raises SpecError."""
+    # The settings become a tree like that of a job file, so that the same parser checks them.
     span = Span(Source("command line", "", is_file=False), 0, 0)
     problems = Problems(paths())
     command.set("name", name)
@@ -131,6 +134,7 @@ def read_source(path: Path) -> Source:
     """Read the file as text, or raise SpecError."""
     name = shorten(str(path))
     try:
+        # A directory is let through, because `open` then gives a clear error.
         if not (stat.S_ISREG(mode := path.stat().st_mode) or stat.S_ISDIR(mode)):
             raise SpecError(f"{name}: not a file", "pipes and devices are not supported; write the job to a file")
         with path.open("rb") as file:
@@ -160,6 +164,7 @@ def read_source(path: Path) -> Source:
 
 
 def _root(source: Source, problems: Problems) -> MappingNode | None:
+    """Parse the text into the tree's top block, or return None after adding a problem."""
     try:
         root = parse(source)
     except BadYaml as bad:
@@ -198,8 +203,8 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
         if asks_for_restarts:
             restart = replace(restart, policy="on-failure")
 
-    normal = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
-    return apply_observe(replace(spec, workdir=normal, python=python, checkpoint=checkpoint, restart=restart))
+    normalized = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
+    return apply_observe(replace(spec, workdir=normalized, python=python, checkpoint=checkpoint, restart=restart))
 
 
 def _check(spec: JobSpec, root: MappingNode, caller: Mapping[str, str] | None, problems: Problems) -> None:

@@ -17,7 +17,9 @@ PUBLISHED: Final = {"rsc-1": 6.50, "rsc-2": 2.34, "llama-3": 3.789}
 
 _AMOUNT: Final = rf"({units.NUMBER})\s*"
 _THOUSANDS: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
+"""The suffixes of counts, where B means billion."""
 _SCALES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15}
+"""The SI prefixes of bit rates and FLOP/s."""
 _TEXT_FORM: Final = {"type": ["string", "number"]}
 
 
@@ -42,12 +44,13 @@ def _show_count(value: int) -> str:
 def rate(text: str) -> float:
     """Parse a bandwidth into bytes per second: `450GB/s` is 4.5e11, and `400Gb/s` (bits) is 5e10."""
     if bits := re.fullmatch(_AMOUNT + r"([kMGT])(?:b|bit)/s|" + _AMOUNT + r"([kMGT])bps", text):
+        # The groups 1 and 2 match `400Gb/s`, and 3 and 4 match `400Gbps`.
         amount = bits[1] or bits[3]
         scale = bits[2] or bits[4]
         return _positive(text, float(amount) * _SCALES[scale] / 8)
 
-    size, slash, per = text.partition("/")
-    if not slash or per != "s":
+    size, slash, time_unit = text.partition("/")
+    if not slash or time_unit != "s":
         raise Wrong(f"{quoted(text)} is not a rate", f"{size}/s" if re.search("B$", size) else "450GB/s, or 400Gb/s")
     if not size.endswith("B"):
         raise Wrong(f"{quoted(text)} could be in bits or in bytes", "GB/s for bytes, or Gb/s for bits")
@@ -100,6 +103,8 @@ def _show_decimal(value: float) -> str:
     return f"{value:.12f}".rstrip("0").rstrip(".")
 
 
+# ScalarKind takes what an error says is expected, the parser, the JSON schema and the writer. `unset` makes a type
+# optional: the value None is left out when the job is written.
 COUNT: Final = unset(ScalarKind("a count such as 27B or 350M", count, {"type": ["string", "integer"]}, _show_count))
 RATE: Final = unset(ScalarKind("a rate such as 450GB/s, or in bits 400Gb/s", rate, {"type": "string"}, _show_rate))
 FLOPS: Final = unset(ScalarKind("operations per second, such as 989T", _flops, {"type": "string"}, _show_flops))
@@ -253,6 +258,7 @@ def option(name: str) -> str:
 
 def read_options(given: dict[str, str], problems: Problems) -> dict[str, Any]:
     """Parse command-line options into attributes of `job.Plan`, adding errors to `problems` by option."""
+    # Build the tree that a job file's `plan` block would give, so that the same parser reads it.
     pairs = []
     for name, text in given.items():
         source = Source(f"{option(name)} {text}", text, is_file=False)

@@ -49,6 +49,7 @@ def expand_variables(
         pairs = []
         for key, value in block.pairs:
             expanded = _expand(value, None, variables, f"env.{key.text}", problems)
+            # A reference to the variable itself, as in `PATH: $PATH:/x`, also takes its value from the shell.
             if (
                 isinstance(value, Scalar)
                 and _text(expanded) != value.text
@@ -69,6 +70,7 @@ def expand_variables(
 
 
 def list_secrets(root: MappingNode) -> list[str]:
+    """Return the names of the job's secret variables, including those that hold the URLs of webhooks."""
     webhooks = (_find(node, ["url_secret"]) for node in _list(root.get("notify")))
     return [_text(node) for node in (*_list(root.get("secrets")), *webhooks)]
 
@@ -85,8 +87,8 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
         pairs = []
         for key, value in node.pairs:
             field = kind.by_name.get(key.text)
-            inner = f"{path}.{key.text}".lstrip(".")
-            pairs.append((key, _expand(value, field.kind, variables, inner, problems) if field else value))
+            field_path = f"{path}.{key.text}".lstrip(".")
+            pairs.append((key, _expand(value, field.kind, variables, field_path, problems) if field else value))
         return MappingNode(node.span, pairs)
 
     if not isinstance(node, Scalar) or node.empty:
@@ -97,6 +99,7 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
         single_quoted = node.span.source.text.startswith("'", node.span.start)
         verbatim = single_quoted or not node.text.isprintable() or (kind is not None and kind.verbatim)
         text = node.text if verbatim else variables.expand(node.text)
+        # `quoted` keeps a result such as "" from counting as a missing value.
         return replace(node, text=check_length(text) if kind is None else text, quoted=True)
     except Wrong as wrong:
         problems.add(node.span, f"{path}: {wrong.message}", suggestion=wrong.suggestion)
@@ -124,9 +127,10 @@ def translate_run(
         )
         translate(translation)
 
-        written = run.span.source.text[run.span.start : run.span.end].split()
+        source_words = run.span.source.text[run.span.start : run.span.end].split()
         for word in translation.run:
-            is_unquoted_glob = "*" in word and word in written and not written[0].startswith("[")
+            # A quoted word has its quotes in the source, so it is not found there. A `[` begins a YAML list.
+            is_unquoted_glob = "*" in word and word in source_words and not source_words[0].startswith("[")
             if is_unquoted_glob:
                 notify(
                     f"{quoted(word)} reaches the script as it is, because no shell expands it; "
@@ -187,7 +191,7 @@ def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdi
 def apply_translation(root: MappingNode, translation: Translation, span: Span) -> MappingNode:
     """Add a translation's settings. Raises Wrong if the job file contradicts one; `--set` overrides them."""
     for path, setting in translation.settings.items():
-        keys = path.split(".", 1 if path.startswith("env.") else -1)
+        keys = path.split(".", 1 if path.startswith("env.") else -1)  # a variable's name may contain dots
         # A setting's `origin` names the option that it comes from. Without one, it is a default and cannot conflict.
         existing = _find(root, keys)
         node = _to_node(setting.value, span)
@@ -208,6 +212,7 @@ def _parse(node: Node, keys: list[str]) -> object:
 
 
 def _replace_value(root: MappingNode, old: Node, new: Node, name: str) -> MappingNode:
+    """Return a copy of the tree with `new` as the value of `name`. A duplicate of that key stays, to be reported."""
     return MappingNode(
         root.span, [(key, new if node is old and key.text == name else node) for key, node in root.pairs]
     )

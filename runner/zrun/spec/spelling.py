@@ -28,6 +28,7 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
     dotted: list[tuple[Scalar, MappingNode]] = []
     for key, value in node.pairs:
         first, dot, rest = key.text.partition(".")
+        # `find_word` ignores case and separators.
         field = block.by_name.get(find_word(first, block.by_name) or "")
         if field is None or (dot and not isinstance(field.kind, Block | MapOf)):
             pairs.append((key, value))
@@ -40,6 +41,7 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
         else:
             pairs.append((replace(key, text=field.name), _normalize_value(value, field.kind)))
 
+    # Dotted keys come last, so that they can join a block of the same name wherever it stands in the file.
     for key, inner in dotted:
         pairs = _merge(pairs, key, inner)
     return MappingNode(node.span, pairs)
@@ -64,8 +66,8 @@ def _normalize_value(node: Node, kind: Kind) -> Node:
         case Block() as block, MappingNode() as mapping:
             return normalize(mapping, block)
         case Block() as block, Scalar():
-            main = next((name for name in _MAIN_FIELDS if name in block.by_name), None)
-            return MappingNode(node.span, [(Scalar(node.span, main), node)]) if main else node
+            main_field = next((name for name in _MAIN_FIELDS if name in block.by_name), None)
+            return MappingNode(node.span, [(Scalar(node.span, main_field), node)]) if main_field else node
         case ListOf(item=item), _:
             return SequenceNode(node.span, [_normalize_value(entry, item) for entry in _items(node)])
         case MapOf(), SequenceNode(items=items):

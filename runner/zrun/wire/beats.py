@@ -56,13 +56,13 @@ class Beat(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _JobRows(msgspec.Struct, frozen=True, array_like=True):
-    """The beginning of a JobBeat."""
+    """The first field of a JobBeat. Decoding with this shorter struct skips the other fields."""
 
     rows: bytes
 
 
 class _Rows(msgspec.Struct, frozen=True, array_like=True):
-    """The beginning of a Beat."""
+    """The first fields of a Beat, as far as `rows_in` needs them."""
 
     serial: int
     at: float
@@ -88,6 +88,7 @@ def split_report(report: NodeReport) -> tuple[bytes, bytes]:
         serial=0,
         at=0.0,
         quiet_s=0.0,
+        # Whether the node is leaving belongs to the stable part. Only the countdown is in the Beat.
         leaving_in_s=None if report.leaving_in_s is None else 0.0,
         vitals=replace(report.vitals, **_VITALS_WITHOUT),
         jobs={name: replace(job, **_JOB_WITHOUT) for name, job in report.jobs.items()},

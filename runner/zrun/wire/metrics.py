@@ -19,7 +19,8 @@ from zrun.formats.metrics.points import Point
 
 MAX_NAME_LENGTH: Final = 100
 ALL_CHARTED_NODES: Final = 16
-"""In a larger attempt, only the first and the last node send chart data. A pipeline has its loss on the last."""
+"""Up to this many nodes all send chart data. Of more, only the first does, and the last, which has a pipeline's loss.
+"""
 
 
 class HealthySave(msgspec.Struct, frozen=True):
@@ -30,7 +31,7 @@ class HealthySave(msgspec.Struct, frozen=True):
 
 
 class LossCourse(msgspec.Struct, frozen=True):
-    """What has followed a bad loss: whether the loss was finite at `step`, the last at which a rank has said so."""
+    """What has followed a bad loss. `step` is the newest step reported, and `finite` says how the loss was there."""
 
     step: int = 0
     finite: bool = False
@@ -63,7 +64,10 @@ class LastLoss(msgspec.Struct, frozen=True):
     value: float
 
     def replaces(self, other: "LastLoss | None") -> bool:
-        """Within an attempt, `loss` beats names such as `val_loss`. Then the later step wins, then a bad value."""
+        """Whether to show this loss instead of `other`, from the same attempt.
+
+        The name decides first: `loss` beats `val_loss`. Then the later step wins, and within a step a non-finite value.
+        """
         if other is None:
             return True
         if self.name != other.name:
@@ -90,9 +94,9 @@ class ChartData(msgspec.Struct, frozen=True):
 def parse_bad_loss(rank: int, note: Mapping[str, Any]) -> BadLoss:
     """Convert a rank's BAD_LOSS event."""
     name, value = (str(note.get(key))[:MAX_NAME_LENGTH] for key in ("name", "value"))
-    after = note.get("lasts_after")
+    lasts_after = note.get("lasts_after")
     step = int(note.get("step") or 0)
-    return BadLoss(step, rank, name, value, None if after is None else int(after), LossCourse(step))
+    return BadLoss(step, rank, name, value, None if lasts_after is None else int(lasts_after), LossCourse(step))
 
 
 def with_course(known: BadLoss, course: LossCourse | None) -> BadLoss:
@@ -105,7 +109,8 @@ def with_course(known: BadLoss, course: LossCourse | None) -> BadLoss:
 def is_news(loss: BadLoss, known: BadLoss | None) -> bool:
     """Whether `loss` is worth reporting after the `known` one.
 
-    Other ranks and later attempts see the same divergence again. Only a lasting one after a recovery is new.
+    Other ranks and later attempts see the same divergence again. So a loss is news only if it has stayed non-finite,
+    and was finite at some step after the known one.
     """
     return known is None or (loss.lasts_after is not None and loss.lasts_after > known.step)
 

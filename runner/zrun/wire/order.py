@@ -52,14 +52,15 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     node_rank: int
     nnodes: int
     nproc: int
-    """Ranks on this node; 0 = the agent finds out (auto: GPUs, else 1 for `auto`/`gpu`, cores for `cpu`)."""
+    """The ranks on this node. With 0, the agent counts: its GPUs (or 1) for `auto` and `gpu`, its cores for `cpu`."""
     master_addr: str
     master_port: int
     """If 0, node rank 0 picks and reports a free port; other nodes wait for it before starting ranks."""
     peers: list[Peer]
     """All nodes of the attempt, this one too, by node rank."""
+
     cause: str = ""
-    """ZRUN_RESTART_CAUSE."""
+    """Why the job was restarted. The ranks get it as ZRUN_RESTART_CAUSE."""
     resume: str = "auto"
     """auto | never | a path."""
     fresh: bool = False
@@ -67,6 +68,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """Step of the job's newest checkpoint. If set, an empty checkpoint directory must be the wrong one."""
     quarantined: list[str] = []
     """The batches and samples that the ranks must avoid, because they have made earlier attempts fail."""
+
     skip_setup: bool = False
     devices: tuple[int, ...] | None = None
     """The local GPUs that the ranks may use; None means all."""
@@ -76,14 +78,15 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """
     key: str = ""
     """Authenticates this attempt's agents to each other; filled in when the order is sent."""
+
     sync_steps: tuple[int, int] | None = None
     """First and last step to synchronize with the device, to locate an asynchronous error."""
     rollback_step: int | None = None
     """The checkpoint to resume from, even if there are newer ones."""
     after_oom: bool = False
-    """An earlier attempt ran out of host memory, so zrun holds none of its own."""
+    """An earlier attempt ran out of host memory, so zrun holds no extra memory for this one."""
     save_at: int | None = None
-    """Save after this step, because an earlier attempt raised an exception before it completed another."""
+    """Save after this step, because an earlier attempt raised an exception before it completed the next step."""
     after_fix: bool = False
     """The user has resumed the job after it failed, so edits to its code are expected."""
 
@@ -144,6 +147,7 @@ class CommonStep(msgspec.Struct, frozen=True):
     """
 
     sequence: int
+    """Numbers the proposal, so that a node's answer can be matched to it."""
     step: int = 0
     """0 asks each node for the earliest step at which its ranks can still stop."""
     confirmed: bool = False
@@ -160,15 +164,18 @@ class JobOrder(msgspec.Struct, frozen=True):
     """End the attempt in `attempt` this way, then be idle."""
     attempt: int = 0
     """The attempt that `ending`, `collect` and `save` refer to."""
+
     collect: int = 0
     """Put evidence for this incident on disk (before any signal), then report it as collected; 0 = none."""
     save: int = 0
     """Save at the next safe point, a number that grows with each request; 0 = none."""
     release: bool = False
     """The job has finished: clean up and drop it from the next report."""
+
     why: str = ""
     because: int = 0
     """Number of the event that caused this order."""
+
     common: CommonStep | None = None
     """Set when a multi-node attempt must stop or save at the same step."""
     spare: LaunchPlan | None = None
@@ -219,6 +226,7 @@ class Order(msgspec.Struct, frozen=True, tag="order", tag_field="t"):
 
     boot: str
     serial: int
+    """Numbers the orders. A report confirms the last one applied as its `order_serial`."""
     jobs: dict[str, JobOrder]
     lease_s: float = 3.0
     acked: int = 0

@@ -92,11 +92,11 @@ class ScriptSave(msgspec.Struct, frozen=True):
     is_export: bool = False
     """It holds weights, but no optimizer state."""
     lead: int | None = 0
-    """A restart prefers it to zrun's state if it is newer by more steps than this. None if that is never certain."""
+    """A restart prefers this save to zrun's state if it is over this many steps newer. None if that is never sure."""
     ranks: int = 0
     """The only number of ranks on which it loads, or 0 if zrun knows of no such limit."""
     expendable_steps: int = 0
-    """On another number of ranks, zrun's state stands in for it if that is at most this many steps older."""
+    """On another number of ranks, zrun's state replaces this save if it is at most this many steps behind the save."""
     origin: str = ""
     """A checkpoint from before this job, which the script has read before step 1."""
 
@@ -111,7 +111,7 @@ class Protection(msgspec.Struct, frozen=True):
     has_loaded: bool | None = None
     """Whether the attempt has loaded the state of an earlier one. None if that is unknown, or not decided yet."""
     ranks: int = 0
-    """The only number of ranks on which its stream continues at the right sample, or 0 if there is no such limit."""
+    """The only number of ranks on which its data stream continues at the right sample, or 0 without such a limit."""
     global_batches: tuple[int, ...] = ()
     """The old and the new global batch, if the attempt has resumed with another one."""
     reread_s: int = 0
@@ -168,6 +168,7 @@ class CommonAnswer(msgspec.Struct, frozen=True):
 class JobReport(msgspec.Struct, frozen=True):
     """One job on one node."""
 
+    # The attempt and its ranks
     doing: Doing
     attempt: int
     """The attempt these processes belong to; 0 if none since this agent began."""
@@ -179,12 +180,16 @@ class JobReport(msgspec.Struct, frozen=True):
     """Failure.to_dict() of each failed rank of `attempt`, ordered by `at`."""
     settled: bool = True
     """False while more evidence is expected: a rank is still unwinding, or exit codes are missing."""
+
+    # Saves
     checkpoints: list[CheckpointInfo] = []
     """Committed in `attempt`, oldest first, at most the newest 8."""
     script_save: ScriptSave | None = None
     """The script's newest own save in `attempt`."""
     save_failures: list[dict[str, Any]] = []
     """{step, error, disk_full} of saves that failed in `attempt`."""
+
+    # The resume
     resumed_step: int | None = None
     """The step that rank 0 resumed from (0: a fresh start). None until reported, or without a Session."""
     resumed_from: str | None = None
@@ -197,6 +202,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The other parts that a rank has found to agree with the save: optimizer, data."""
     skipped: list[dict[str, str]] = []
     """{path, reason} of each checkpoint skipped when resuming."""
+
+    # Answers to orders and signals
     collected: int = 0
     """The newest incident whose evidence this node has put on disk."""
     term_seen: bool = False
@@ -205,6 +212,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The common step at which all ranks obeyed a stop request; None if they did not."""
     saved_at: int | None = None
     """The newest step saved because of `save` in the order."""
+
+    # Progress, warnings and clean-up
     total_steps: int = 0
     metrics: dict[str, Any] = {}
     """What the lowest rank that reports any reported last (loss, tokens_s, …)."""
@@ -215,6 +224,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """Descriptions of removed leftovers that this or an earlier attempt created outside its directories."""
     pruned: list[int] = []
     """Steps whose checkpoints were deleted in `attempt` to make room for newer ones, at most the newest 64."""
+
+    # Evidence for diagnosing a hang
     phase_names: dict[str, str] = {}
     """rank -> the name of its custom phase, if it is in one."""
     standings: dict[str, list[list[int]]] = {}
@@ -227,8 +238,11 @@ class JobReport(msgspec.Struct, frozen=True):
     """rank -> the script's file:line in the stack taken for incident `collected`."""
     communicator_errors: dict[str, str] = {}
     """rank -> the asynchronous NCCL error that it logged and has not recovered from."""
+
     master_port: int = 0
     """The attempt's store port, reported by node rank 0 once chosen."""
+
+    # The host memory that zrun holds
     standbys: list[int] = []
     """Memory use in bytes of each ready standby worker."""
     mirrored: int = 0
@@ -236,6 +250,8 @@ class JobReport(msgspec.Struct, frozen=True):
     memory: MemoryCopy | None = None
     """The newest snapshot that all local ranks have completed."""
     held: HeldMemory = HeldMemory()
+
+    # The remaining fields concern various subjects.
     common: CommonAnswer | None = None
     measured: dict[str, Any] = {}
     """Measurements of the first steps (core/ipc/first_steps.py); empty until every rank has reported."""
@@ -309,6 +325,7 @@ class Vitals(msgspec.Struct, frozen=True):
     shm_bytes: int = 0
     gpus: int = 0
     load1: float = 0.0
+    """The load average over one minute."""
     host: str = ""
     agent_pid: int = 0
     agent_rss_bytes: int = 0
@@ -359,6 +376,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="t"):
     node: str
     boot: str
     zrun: str
+    """The agent's version of zrun."""
     secrets_held: list[str] = []
     """Jobs whose secrets this agent holds in memory."""
     keeps_peers: bool = False

@@ -54,12 +54,12 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
     """
     spec = job_file.spec
     with connect(address, timeout_s=30.0) as client:
-        statuses = [status for status in client.jobs() if status["name"] == spec.name]
-        earlier = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in statuses]
+        namesakes = [status for status in client.jobs() if status["name"] == spec.name]
+        earlier_runs = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in namesakes]
         # Leave out the runs that were dropped because they turned out to repeat another run's training.
-        earlier = [run for run in earlier if not other_runs.read_match(run.folder)]
+        earlier_runs = [run for run in earlier_runs if not other_runs.read_match(run.folder)]
         request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once=once)
-        choice = choose_run(request, earlier)
+        choice = choose_run(request, earlier_runs)
         if choice.message:
             say(f"zrun: {choice.message}")
         if choice.warning:
@@ -73,12 +73,13 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
             say(f"zrun: {job}: submitted to {address}")
         else:
             folder = choice.folder
-            job = next(run.job for run in earlier if run.folder == folder)
+            job = next(run.job for run in earlier_runs if run.folder == folder)
             if not choice.done:
                 _resume(client, job_file, job, folder)
         _print_join_hint(client, spec.nodes_min, address)
 
     runs.write_once_key(folder, once)
+    # The registry lets later commands, such as `zrun status`, find the run and its coordinator.
     registry.register(job, spec.name, folder.root, coordinator=address)
     local_folder = folder if folder.root.is_dir() else None
     return Target(job, spec.name, local_folder, address), choice.folder is not None
@@ -86,19 +87,22 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
 
 def _create_run(job_file: JobFile) -> RunFolder:
     spec = job_file.spec
+    # None says that no run is continued, so any checkpoints in `checkpoint.dir` are those of another run.
     runs.check_checkpoints(spec.checkpoint, spec.name, None, fresh=job_file.fresh)
     folder = runs.make_folder(job_file.runs_dir, spec.name)
-    check_plan(spec, folder, here=False)
+    check_plan(spec, folder, here=False)  # prints the warnings of `zrun plan`, without assuming this machine's memory
     return folder
 
 
 def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) -> None:
+    # A run that began with a seed stays seeded, or its random splits would change.
+    """Have the coordinator resume the run with the job file's current settings."""
     spec = keep_seeding(job_file.spec, read_json(folder.spec_json))
     runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
 
-    if folder.root.is_dir():
+    if folder.root.is_dir():  # otherwise this machine does not share the run directory
         with suppress(ZrunError):  # the job is already running, so follow it anyway
             runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
         job_file.record(folder, is_new=False)
@@ -119,7 +123,7 @@ def _print_join_hint(client: "Client", required: int, address: str) -> None:
 
 def _submit(client: "Client", spec: JobSpec, folder: RunFolder, *, fresh: bool) -> str:
     """Send the spec, environment and secrets to the coordinator. Removes the run directory on failure."""
-    environment = env.for_another_cluster(env.snapshot())
+    environment = env.for_another_cluster(env.snapshot())  # without the variables of our own Slurm allocation
     secrets = env.select(spec.secret_names)
     environment = {name: value for name, value in environment.items() if name not in secrets}
     body = {

@@ -90,10 +90,12 @@ def prepare_run(
 
         folder = choice.folder or create_run(spec, origin)
         if choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists()):
-            choice = replace(choice, folder=None)  # the submission has created it
+            # The submission has created the directory, but nothing has run there. From here on it counts as new.
+            choice = replace(choice, folder=None)
         if choice.folder is not None:
             spec = _continue_run(spec, origin, folder, choice)
 
+        # This must be asked before `begin`, after which the run no longer counts as waiting for this allocation.
         is_same_slurm_job = slurm_runs.is_left_to_us(folder)
         _store_job(spec, folder, backend, token)
         if isinstance(origin, Command):
@@ -105,7 +107,7 @@ def prepare_run(
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
         _print_notices(spec, folder, backend)
-        check_plan(spec, folder, here=is_local)
+        check_plan(spec, folder, here=is_local)  # prints the warnings of `zrun plan`
 
         heading = f"{folder.job}: {_describe_start(spec, origin, choice)} in {folder.root}"
         if observer.activity:
@@ -124,22 +126,25 @@ def announce_choice(choice: RunChoice) -> None:
 
 
 def unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
-    """Start a new run in place of one that another user may have prepared. Raises UsageError if it was asked for."""
+    """Return `choice`, or the choice of a new run if the chosen run is *foreign*: another user owns some of its files.
+
+    `is_asked` means that the user has given `--resume`. A foreign run then raises UsageError.
+    """
     if choice.folder is None or not (why := why_foreign(choice.folder.root)):
         return choice
     if is_asked:
-        check_own(choice.folder)
+        check_own(choice.folder)  # raises the error
     return RunChoice(None, f"warning: {choice.folder.job} is not resumed, because {why}; starting a new run")
 
 
 def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
     submission = slurm_record.read_submission(choice.folder) if choice.folder and choice.is_submitted else None
-    is_resume = submission is not None and bool(submission["resumed_spec"])
+    is_submitted_resume = submission is not None and bool(submission["resumed_spec"])
     runs.check_checkpoints(
         spec.checkpoint,
         spec.name,
         choice.folder.job if choice.folder else None,
-        fresh=origin.fresh or is_resume,  # the run may have begun beside another's checkpoints
+        fresh=origin.fresh or is_submitted_resume,  # the run may have begun beside another's checkpoints
         variables=reveal_variables(env.select(spec.secrets) | spec.env),
         advise=origin.resume_advice if isinstance(origin, Command) else None,
     )
@@ -167,7 +172,10 @@ def _continue_run(spec: JobSpec, origin: Origin, folder: RunFolder, choice: RunC
 
 
 def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
-    """Return the options of `zrun resume --step`, until a coordinator has taken them. A requeue must not go back."""
+    """Return the options of the `zrun resume --step` that has submitted the run, or {} once they have been used.
+
+    Otherwise every requeue would go back to that step again.
+    """
     record = slurm_record.read(folder)
     if record is None or record["submission"] is None:
         return {}
@@ -188,6 +196,7 @@ def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_
 
     With `keeps_place`, the run does not become the newest, which is the one that a plain `zrun stop` means.
     """
+    # The host is the job that runs the command above this launch, if there is one.
     host = observer.host.job if observer.host else ""
     if not keeps_place or not any((entry.job, entry.host) == (folder.job, host) for entry in registry.known()):
         registry.register(folder.job, spec.name, folder.root, host=host)
@@ -197,6 +206,7 @@ def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_
 def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
     if spec.observe:
         say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
+    # A backend with nothing but an address starts a single local agent.
     if spec.nodes_min > 1 and backend == Backend(backend.host):
         say(
             f"zrun: the job needs {spec.nodes_min} nodes and one was started. Add local nodes with `zrun agent "
@@ -206,7 +216,11 @@ def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
 
 
 def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
-    """Say what the launch does. A job that may only hold a command leaves it to the launches to say if they resume."""
+    """Say what the launch does, for the heading.
+
+    A job with `may_launch` runs a command, such as a shell script, that may launch trainings. Those can resume although
+    this run is new, so the heading does not call it new while one of them is unfinished.
+    """
     if choice.folder is not None:
         return "resuming" if runs.find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
     if spec.may_launch and not origin.fresh and has_unfinished_launch(origin.runs_dir, spec.name):
@@ -215,7 +229,7 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
 
 
 def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
-    """If the failed run in `folder` has given way to an unfinished one, return the launch of that one.
+    """If the failed run in `folder` has given way to an earlier run, return a JobFile that resumes the earlier run.
 
     A launch cannot always tell that it repeats an earlier run's training, and then starts a new run. A rank that
     recognizes the training makes the new run *give way*: it notes the earlier run's id, and fails.

@@ -1,11 +1,13 @@
 """Submits a batch script, and gives each of its tasks a run that waits for the allocation.
 
-The launch lock is held until the runs name their Slurm job. The allocation takes that lock too, and so finds its run
-(launch/slurm_runs.py). A run that continues keeps its spec.json and its verdict until then.
+`submit` serves `zrun launch --on slurm`. A *task* is a task of a job array, and any other job has one task.
 
-A *task* here is a task of a job array. Each has a JobFile, whose `choose` returns a RunChoice: without a `folder` for a
-new run, with one for a run to continue, and `done` if Slurm has the run already. `submit` serves `zrun launch --on
-slurm`. It stores a Submission in each run, from which `resubmit` repeats the call of sbatch for `zrun resume`.
+    1. Choose each task's run. The choice has a `folder` if it continues a run, and is `done` if Slurm has that run.
+    2. Render the script, create the new runs' directories, and call sbatch.
+    3. Record the Slurm job in each run, with a Submission from which `resubmit` repeats the call for `zrun resume`.
+
+The launch lock is held throughout. The allocation takes that lock too, so it cannot look for its run before step 3
+(launch/slurm_runs.py). A run that continues keeps its spec.json and its verdict until the allocation begins.
 """
 
 import shutil
@@ -41,6 +43,7 @@ class _Accepted:
     id: str
     cluster: str
     facts: dict[str, str]
+    """The fields of `scontrol show job`."""
 
     def take(self, folder: RunFolder, task: str, submission: Submission) -> None:
         """Record that this Slurm job holds the run, and register the run as the newest."""
@@ -52,7 +55,7 @@ class _Accepted:
             log="" if task else self.facts.get("StdOut", ""),
             submission=submission,
         )
-        slurm_record.withdraw_stop(folder)
+        slurm_record.withdraw_stop(folder)  # an earlier `zrun stop` must not end this submission
         slurm_record.write(folder, record)
         folder.spec_json.touch()  # its mtime determines the newest run
         registry.register(folder.job, submission["spec"]["name"], folder.root)
@@ -70,21 +73,24 @@ def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: lis
     with runs.launch_lock(launches[0].runs_dir):
         if len(launches) > 1:
             launches = _deal_runs(launches)
+        # A *foreign* run has files of another user. A new run replaces it, unless `--resume` makes that an error.
         choices = [unless_foreign(launch.choose(), is_asked=launch.resume is not None) for launch in launches]
         planned = list(zip(launches, choices, strict=True))
+        # One call of sbatch submits the whole array, so it would duplicate any task that Slurm still has.
         if any(choice.done for choice in choices):
             return [_follow(launch, choice) for launch, choice in planned if choice.done]
 
         for launch, choice in planned:
             announce_choice(choice)
-            continued = choice.folder.job if choice.folder else None
-            runs.check_checkpoints(launch.spec.checkpoint, launch.spec.name, continued, fresh=launch.fresh)
+            continued_job = choice.folder.job if choice.folder else None
+            runs.check_checkpoints(launch.spec.checkpoint, launch.spec.name, continued_job, fresh=launch.fresh)
 
         script = _render(request)
         folders = [choice.folder or create_run(launch.spec, launch) for launch, choice in planned]
         try:
             accepted = _sbatch(script, slurm.sbatch_arguments(request.spec))
         except (UsageError, KeyboardInterrupt):
+            # Remove only the directories that were created above.
             for folder in set(folders) - {choice.folder for choice in choices}:
                 shutil.rmtree(folder.root, ignore_errors=True)
             raise
@@ -93,19 +99,20 @@ def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: lis
             task = launch.task
             if choice.folder is None:
                 runs.write_job(folder, spec_to_dict(launch.spec), to_yaml(launch.spec), SlurmJob(accepted.id, 0, task))
-            launch.additions.write(folder)
+            launch.additions.write(folder)  # what the command line and the shell add to the job file
             accepted.take(folder, task, _describe_submission(launch.spec, request.file, agent_flags))
         return folders
 
 
 def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dict[str, Any], zrun: str) -> None:
     """Submit a run again, with its own job and options of sbatch. The caller holds the launch lock."""
+    # Use the first submission's SBATCH_* variables in place of this shell's. A value of None unsets a variable.
     env.change(dict.fromkeys(_sbatch_variables()) | before["variables"])
     flags = (*before["agent_flags"], "--run-dir", str(folder.root.parent), f"--resume={folder.job}")
     script = _render(RenderRequest(spec, Path(before["file"]), zrun, flags))
 
-    last = runs.read_slurm_job(folder)
-    task = last.task if last else ""
+    last_slurm_job = runs.read_slurm_job(folder)
+    task = last_slurm_job.task if last_slurm_job else ""
     arguments = slurm.sbatch_arguments(spec)
     if task:
         arguments.append(f"--array={task}")
@@ -118,7 +125,7 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
 
 
 def _deal_runs(launches: Sequence[JobFile]) -> list[JobFile]:
-    """Give each task of an array its earlier runs. Otherwise each would read the directories of all."""
+    """Assign each task of an array its earlier runs, so that not every task has to read every run directory."""
     by_task: dict[tuple[str, str], list[RunFolder]] = defaultdict(list)
     for folder in runs.find_runs_where(launches[0].runs_dir, lambda _: True):
         if job := runs.read_slurm_job(folder):
@@ -127,15 +134,15 @@ def _deal_runs(launches: Sequence[JobFile]) -> list[JobFile]:
 
 
 def _follow(launch: JobFile, choice: RunChoice) -> RunFolder:
-    """Say that Slurm has the run already, and what of this launch therefore has no effect."""
+    """Say that Slurm has the run already, warn of changed settings that it will ignore, and return its directory."""
     folder = choice.folder
     assert folder is not None
     announce_choice(choice)
 
     submission = slurm_record.read_submission(folder)
-    now = spec_to_dict(launch.spec)
-    before = spec_to_dict(spec_from_dict(submission["spec"])) if submission else now
-    if changed := [field for field in now if now[field] != before.get(field)]:
+    current_spec = spec_to_dict(launch.spec)
+    submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
+    if changed := [field for field in current_spec if current_spec[field] != submitted_spec.get(field)]:
         say(
             f"zrun: warning: {folder.job} keeps the {format_list(changed, 5)} of its submission; "
             f"to change it, give `zrun stop {folder.job}`, and launch with --resume={folder.job}"
@@ -162,6 +169,7 @@ def _sbatch_variables() -> dict[str, str]:
 
 
 def _render(request: RenderRequest) -> str:
+    """Return the batch script, and print its hints. SBATCH_* variables supply options that the job file lacks."""
     in_job_file = slurm.job_options(request.spec)
     inherited = {option: env.get(name) for name, option in slurm.VARIABLES.items() if option not in in_job_file}
     options = tuple(f"{option}={value}" for option, value in inherited.items() if value)
@@ -174,10 +182,11 @@ def _render(request: RenderRequest) -> str:
 def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -> _Accepted:
     sbatch = slurm_commands.run("sbatch", "--parsable", *arguments, text=script, workdir=workdir)
     if sbatch.returncode:
+        # The code 127 means that sbatch could not be run.
         hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" if sbatch.returncode == 127 else ""
         raise UsageError(sbatch.stderr.strip() or f"sbatch exited with {sbatch.returncode}", hint)
 
-    # A site's wrapper of sbatch may print more before it.
+    # The last line is `JOB` or `JOB;CLUSTER`. A site's wrapper of sbatch may print other lines before it.
     job, _, cluster = sbatch.stdout.strip().rpartition("\n")[2].partition(";")
     facts = slurm_commands.describe(job, cluster, slurm_queue.ANSWER_S)
     return _Accepted(job, cluster or slurm_queue.QUEUE.local_cluster(), facts)

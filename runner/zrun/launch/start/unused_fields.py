@@ -12,6 +12,7 @@ from zrun.spec.effects import set_fields
 from zrun.spec.job import JobSpec
 
 _RANGE: Final = "a range of nodes"
+"""Stands for a value such as `nodes: 2:4`, and is listed in a warning like a field's name."""
 _SPARES: Final = "placement.spares"
 _STRAGGLERS: Final = "watchdog.replace_straggler"
 
@@ -26,7 +27,7 @@ class Way(Enum):
     """`zrun check` cannot tell."""
     LOCAL = auto()
     GIVEN_NODES = auto()
-    """They run already: ssh hosts, a cluster's agents, an allocation, or machines that each run the command."""
+    """The nodes run already: ssh hosts, a cluster's agents, an allocation, or machines that each run the command."""
     SBATCH = auto()
     KUBERNETES = auto()
 
@@ -40,14 +41,17 @@ def find_unused(spec: JobSpec, way: Way, allocated: int = 0) -> list[str]:
 
 
 def find_unused_in_front(fields: Sequence[str]) -> list[str]:
-    """Return the warnings for `--set` in front of a launcher. There is no job then, apart from the launches."""
+    """Return the warnings for `--set` where zrun stands in front of a launcher's command, without a job file.
+
+    The command is then no job itself. Only `launcher` and the fields that its launches inherit take effect.
+    """
     used = {name.removesuffix("_s") for name in INHERITED_FIELDS} | {"launcher"}
     unused = [field for field in fields if field.partition(".")[0] not in used]
     return _describe(list(fields), [(unused, "zrun runs this command as it is; use a job file")])
 
 
 def _by_run(spec: JobSpec) -> Iterator[Rule]:
-    if spec.once_per_node:
+    if spec.once_per_node:  # `run` is a shell script or a tool, which launches the ranks itself
         yield (
             (_SPARES, _STRAGGLERS),
             "the launches of a shell script or a tool keep their nodes; put the training script in `run`",
@@ -73,7 +77,8 @@ def _by_way(spec: JobSpec, way: Way) -> Iterator[Rule]:
 def _by_size(spec: JobSpec, allocated: int) -> Iterator[Rule]:
     if spec.nodes_max == 1:
         yield ("watchdog.node_check_at_start", _STRAGGLERS), "the job has one node"
-    if spec.nodes_min == spec.nodes_max and spec.torchrun is None:  # torchrun's options always set it
+    # A job from torchrun's options always has `placement.gather`, even if the user has not set it.
+    if spec.nodes_min == spec.nodes_max and spec.torchrun is None:
         yield ("placement.gather",), "`nodes` is no range"
     if spec.restart.policy == "never" or spec.restart.max_restarts == 0:
         yield (_SPARES,), "the job is never restarted"

@@ -39,17 +39,22 @@ class ConsoleProcess:
     """
 
     def __init__(self, listener: socket.socket, control: socket.socket, layout: Layout) -> None:
+        # stdout and stderr are *merged* if they are the same file or terminal.
         merged = identify_file(console.STDOUT) == identify_file(console.STDERR)
         self._greeting = json.dumps(layout.channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
         self._router = Router(layout, merged=merged)
+
         self._listener = listener
         self._control = control
         self._selector = selectors.DefaultSelector()
         self._shims: dict[socket.socket, bytearray] = {}
+        """The connected shims, each with the bytes of its incomplete frame."""
         self._requests = b""
+
         self._work: queue.SimpleQueue[tuple[Callable[[], None], int] | None] = queue.SimpleQueue()
         """The writes to do, each with its size. None ends the writer."""
         self._received_bytes = self._written_bytes = 0
+
         self._job_pid = 0
         self._paused = False
         self._attached = False
@@ -65,9 +70,9 @@ class ConsoleProcess:
         while writer.is_alive():
             ready = self._selector.select(self._timeout_s())
             for key, _ in sorted(ready, key=lambda event: event[0].fileobj is self._control):  # output before messages
-                key.data()
+                key.data()  # the handler that was registered for this socket
             self._regulate()
-            if not ready and (self._ending or self._is_abandoned()):
+            if not ready and (self._ending or self._is_abandoned()):  # first read all that has been sent
                 break
 
         self._work.put(None)
@@ -85,16 +90,16 @@ class ConsoleProcess:
         if not self._is_command_gone or self._shims:
             return False
         job = read_stat(self._job_pid) if self._job_pid else None
-        return job is None or job.state == "Z"
+        return job is None or job.state == "Z"  # a zombie has exited
 
     def _accept(self) -> None:
         """Greet a shim with the kind of channel that each rank's streams need, and with our standard streams."""
         shim, _ = self._listener.accept()
-        with contextlib.suppress(OSError):  # it has already gone
+        with contextlib.suppress(OSError):  # the shim has already gone
             if console.is_same_user(shim):
                 socket.send_fds(shim, [self._greeting], [0, 1, 2])
                 self._shims[shim] = bytearray()
-                self._paused = False
+                self._paused = False  # so that `_regulate` pauses the new shim too, if the backlog is over the limit
                 self._selector.register(shim, selectors.EVENT_READ, partial(self._read_shim, shim))
                 return
         shim.close()
@@ -112,7 +117,7 @@ class ConsoleProcess:
             self._work.put((partial(self._router.route, source, output), len(output)))
             if not self._attached:
                 self._attached = True
-                _send(self._control, b"!")
+                _send(self._control, b"!")  # tells the command that the first rank is connected
 
     def _read_control(self) -> None:
         if not (data := _receive(self._control)):
@@ -157,7 +162,7 @@ def _receive(connection: socket.socket) -> bytes:
 
 
 def _send(connection: socket.socket, data: bytes) -> None:
-    with contextlib.suppress(OSError):  # its end is noticed when reading
+    with contextlib.suppress(OSError):  # a closed connection is noticed at the next read
         connection.send(data, socket.MSG_DONTWAIT)
 
 

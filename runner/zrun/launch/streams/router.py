@@ -52,8 +52,10 @@ class Router:
         self._terminals = {stream for stream in NAMES if os.isatty(stream)}
         self._pending: dict[Source, _Pending] = {}
         self._files: dict[str, int] = {}
+        """The descriptors of the open log files, by path."""
         self._attempt = 0
         self._mid_line = False
+        """Whether the last write that appears on stderr has left its line unfinished."""
         self._reported: set[int | str] = set()
 
     @property
@@ -61,7 +63,7 @@ class Router:
         return bool(self._reported)
 
     def route(self, source: Source, data: bytes) -> None:
-        """Handle one frame. An empty one flushes the stream."""
+        """Handle one frame. A frame without data flushes what is held back of its stream."""
         if source.attempt != self._attempt:
             self.close()
             self._attempt = source.attempt
@@ -73,7 +75,7 @@ class Router:
 
         # A message that zrun prints inside a rank must begin on a new line, even after an unfinished one.
         output, *messages = split_at_messages(joined[:end])
-        self._emit(source, strip_marks(output)[0], final=not data)
+        self._emit(source, strip_marks(output)[0], final=not data)  # [0] is the text, and [1] the removed markers
         for message in messages:
             self._end_line(source)
             self._emit(source, strip_marks(message)[0], final=False)
@@ -91,6 +93,7 @@ class Router:
         self._write(STDERR, (b"\n" if self._mid_line else b"") + text + b"\n")
 
     def close(self) -> None:
+        """Flush all streams and close the log files. The router can then serve the next attempt."""
         for source in self._pending:
             self.route(source, b"")
         for descriptor in self._files.values():
@@ -107,6 +110,7 @@ class Router:
             self._emit(source, b"\n", final=False)
 
     def _emit(self, source: Source, data: bytes, *, final: bool) -> None:
+        """Write marker-free output to its destinations. With `final`, a teed stream's unfinished line goes out too."""
         if (file := self._layout.file_of(source)) is not None:
             self._write(file, data)
         if self._layout.passes_through(source.local_rank, source.stream):
@@ -117,15 +121,16 @@ class Router:
     def _tee(self, source: Source, data: bytes, *, final: bool) -> None:
         pending = self._pending[source]
         prefix = self._layout.prefix_of(source)
-        *ended, pending.line = (pending.line + pending.decoder.decode(data, final)).split("\n")
-        lines = [f"{line}\n" for line in ended]
+        *complete_lines, pending.line = (pending.line + pending.decoder.decode(data, final)).split("\n")
+        lines = [f"{line}\n" for line in complete_lines]
         if pending.line and (final or len(pending.line) > _LONGEST_LINE):
             lines = [*lines, pending.line]
             pending.line = ""
 
         self._write(source.stream, _encode(prefix, lines))
-        if wanted := self._layout.filters.get(NAMES[source.stream]):
-            matching = [line for line in lines if any(text in line for text in wanted)]
+        # torchrun's filters copy the lines that contain one of these texts to a further file.
+        if filter_texts := self._layout.filters.get(NAMES[source.stream]):
+            matching = [line for line in lines if any(text in line for text in filter_texts)]
             self._write(self._layout.filtered_file_of(source), _encode(prefix, matching))
 
     def _write(self, target: int | str, data: bytes) -> None:

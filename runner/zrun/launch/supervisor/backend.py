@@ -53,21 +53,22 @@ class Backend:
 
         arguments = ["agent", "--embedded", run_dir]
         if self.term_stops:
-            arguments.append("--own-env")
+            arguments.append("--own-env")  # the ranks get their agent's environment, which Slurm has set for its node
         if self.node:
             arguments += ["--node", self.node]
         if self.referral_port:
             arguments += ["--refer", self.host, str(self.referral_port)]
 
         agent = [self.program, *arguments] if self.program else zrun(*arguments)
+        # The supervisor cannot restart a single agent behind srun, so `--respawn` has each restart itself.
         return [*self.agents, *agent, "--respawn"] if self.agents else agent
 
     def coordinator_options(self) -> list[str]:
         options = ["--host", self.host, *(["--allow-host", self.address] if self.address else [])]
         if not self.host.startswith("127."):
-            options.append("--plain-http")
+            options.append("--plain-http")  # allows an address other than loopback without TLS
         if self.term_stops:
-            options.append("--outlast-term")
+            options.append("--outlast-term")  # the coordinator ignores the SIGTERM that Slurm sends to every process
         return options
 
 
@@ -84,6 +85,7 @@ def read(folder: RunFolder) -> Backend:
     """Read the stored backend. Another release may have written it, so fields may be unknown or missing."""
     stored = read_json(backend_path(folder))
     known = {field.name: stored[field.name] for field in fields(Backend) if field.name in stored}
+    # JSON has turned the two tuples into lists.
     return Backend(**known | {name: tuple(known.get(name, ())) for name in ("agents", "hosts")})
 
 
@@ -99,6 +101,7 @@ def command(text: str) -> tuple[str, ...]:
 def find_local_address(host: str) -> str:
     """Return the local address on the route to `host`, or loopback if there is no route. Sends no packets to it."""
     try:
+        # Connecting a UDP socket only chooses a route, so the port (9) does not matter.
         family, kind, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(address)

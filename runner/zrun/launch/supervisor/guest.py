@@ -34,12 +34,12 @@ _RECONNECT_S: Final = 0.2
 
 @dataclass(slots=True)
 class Service(Child):
-    """A program of the command that serves this launch. `pid` is that of its process, while it does."""
+    """The command's coordinator or agent, as this launch uses it. `pid` is 0 while it does not serve the launch."""
 
     connection: socket.socket | None = None
 
     def signal(self, number: int) -> None:  # noqa: ARG002
-        """Ask for the end of the service. The process must not get the signal."""
+        """End the service by closing our sending side. No signal is sent, since the command still needs the process."""
         if self.connection is not None:
             with suppress(OSError):
                 self.connection.shutdown(socket.SHUT_WR)
@@ -60,13 +60,17 @@ class GuestSupervisor(Supervision[Service]):
         self._command = command
         self._variables = env.snapshot()
         self._exits: list[tuple[Service, int | None]] = []
+        """The services that have ended, with their exit codes, until `collect_exits` handles them."""
         self._shims: list[subprocess.Popen[bytes]] = []
         self._code = 1
         self._thread = threading.Thread(target=self._run_and_release, name="supervisor", daemon=True)
 
     @classmethod
     def start(cls, folder: RunFolder, command: RunFolder, port: int) -> "GuestSupervisor | None":
-        """Return the running supervisor, or None if the launch needs processes of its own."""
+        """Return the running supervisor, or None if the launch needs processes of its own.
+
+        `folder` is the run directory of the launch, and `command` is that of the command above it.
+        """
         supervisor = cls(folder, command, port)
         try:
             for service in supervisor.children:
@@ -85,7 +89,7 @@ class GuestSupervisor(Supervision[Service]):
         """Tell the supervisor that the verdict has been read."""
         self.hurry = True
         with suppress(OSError):
-            os.write(self._wake, b"!")
+            os.write(self._wake, b"!")  # interrupts `wait`, which watches this pipe's other end, `_woken`
 
     def _run_and_release(self) -> None:
         try:
@@ -114,7 +118,8 @@ class GuestSupervisor(Supervision[Service]):
                 offer = guests.Offer(str(self.folder.root), self._variables, self.port)
                 guests.send(child.connection, asdict(offer), [log.fileno()])
                 child.pid = console.peer_pid(child.connection)
-            except OSError:  # the command's supervisor is replacing it, or gives up and so ends this process
+            except OSError:
+                # The program has died. The command's supervisor either replaces it, or gives up and ends this process.
                 self._disconnect(child)
                 child.not_before = time.monotonic() + _RECONNECT_S
                 return
@@ -124,7 +129,7 @@ class GuestSupervisor(Supervision[Service]):
     def collect_exits(self, now: float) -> None:
         self._shims = [shim for shim in self._shims if shim.poll() is None]
         while self._exits:
-            self._died(*self._exits.pop(0), now)
+            self._died(*self._exits.pop(0), now)  # schedules the next connection, or gives up
 
     def wait(self, until: float) -> None:
         connected = {service.connection: service for service in self.children if service.connection is not None}
@@ -134,7 +139,7 @@ class GuestSupervisor(Supervision[Service]):
             os.read(self._woken, 4096)
         for connection, service in connected.items():
             if connection.fileno() in ready:
-                self._deletion.hurry()
+                self._deletion.hurry()  # check soon whether the run directory was deleted
                 self._read(service, connection)
 
     def _read(self, service: Service, connection: socket.socket) -> None:
@@ -152,7 +157,7 @@ class GuestSupervisor(Supervision[Service]):
             self._exits.append((service, message["code"]))
 
     def _start_shim(self, message: dict[str, Any], descriptors: Sequence[int]) -> None:
-        """If that fails, the agent sees the shim's socket close, and reads the reason in its log."""
+        """Start a shim for the agent. On failure, the agent sees the shim's socket close, and reads why in its log."""
         control, beats, log = descriptors
         try:
             self._shims.append(start_shim(message["arguments"], control, beats, log))

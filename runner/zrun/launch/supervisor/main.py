@@ -66,7 +66,8 @@ class Supervisor(Supervision[Child]):
         coordinator = Child("coordinator", log_path(folder, "coordinator"))
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
         self.replaces = replaces
-        self.on_term = "" if term_stops else "preempt"  # under Slurm, it depends on the reason
+        self.on_term = "" if term_stops else "preempt"
+        """What to ask of the coordinator at SIGTERM. Under Slurm, it is decided then: "stop" only after scancel."""
         # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command
@@ -74,12 +75,13 @@ class Supervisor(Supervision[Child]):
         self.preempt_due: float | None = None
         """When to send the request for a SIGTERM. It is None before the signal, and infinite once it was sent."""
         self._waker = Waker()
+        """Continues a child that a stray SIGSTOP has stopped."""
         self._lost_nodes = lost_nodes
 
     def run(self) -> int:
         """Return 0 when the job is final, or 1 if a program cannot be kept running."""
         self._listen()
-        become_subreaper()
+        become_subreaper()  # the job's orphans become our children, so that `end` can find them
         self._take_over()
         return self.supervise()
 
@@ -117,7 +119,10 @@ class Supervisor(Supervision[Child]):
     # --- actions
 
     def _take_over(self) -> None:
-        """Adopt what a dead supervisor has left. A new launch kills the old coordinator, which has not answered it."""
+        """Adopt the children that a dead supervisor has left running.
+
+        The exception is the old coordinator at a new launch. It has not answered that launch, so it is killed.
+        """
         for name, survivor in living_children(self.folder).items():
             child = self.coordinator if name == self.coordinator.name else self.agent
             if child is self.coordinator and not self.replaces:
@@ -158,6 +163,7 @@ class Supervisor(Supervision[Child]):
             log(f"cannot {self.on_term} the job yet: {error}")
 
     def wait(self, until: float) -> None:
+        """Send a pending preempt request and run the checks that are due. Then sleep until a signal or a deadline."""
         self._request_preempt(time.monotonic())
         if self._lost_nodes is not None:
             if time.monotonic() >= self._lost_nodes.due:
@@ -166,13 +172,13 @@ class Supervisor(Supervision[Child]):
 
         now = time.monotonic()
         self._wake_children(now)
-        due = [until, self._waker.due]
+        deadlines = [until, self._waker.due]
         if self.preempt_due is not None:
-            due.append(self.preempt_due)
+            deadlines.append(self.preempt_due)
         if self.agent.adopted or self.coordinator.adopted:
-            due.append(now + ADOPTED_POLL_S)
+            deadlines.append(now + ADOPTED_POLL_S)  # an adopted process sends us no SIGCHLD
 
-        timeout = max(0.01, min(due) - now)
+        timeout = max(0.01, min(deadlines) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)
@@ -186,6 +192,7 @@ class Supervisor(Supervision[Child]):
             self.coordinator.signal(self.ends_coordinator)
         self.agent.signal(signal.SIGTERM)
 
+        # Note the agent's pid now. Its exit resets `agent.pid`, while other processes of its session may remain.
         agent_session = (self.agent.pid, self.agent.started)
         coordinator = self.coordinator
         if not self._wait_until(lambda: not self.agent.pid and not self.coordinator.pid, AGENT_LEAVES_S):

@@ -54,7 +54,7 @@ class Child:
     deaths: int = 0
     last_exit: int | None = None
     not_before: float = 0.0
-    """Monotonic seconds of the next start."""
+    """The earliest monotonic time at which the program may be started again."""
     _process: "subprocess.Popen[bytes] | None" = field(default=None, repr=False)
 
     def start(self, argv: list[str], cwd: Path) -> None:
@@ -78,7 +78,10 @@ class Child:
         return True
 
     def died(self, code: int | None, *, short_s: float, now: float) -> None:
-        """Record an exit and schedule the restart. `code` is None for an adopted process."""
+        """Record an exit and schedule the restart. `code` is None for an adopted process.
+
+        The delay doubles with each exit. It is reset after a life of at least `short_s` that ended in no early crash.
+        """
         if self._process is not None and code is not None:
             self._process.returncode = code  # reaped here, not by subprocess
         self.pid = 0
@@ -92,7 +95,7 @@ class Child:
 
     @property
     def adopted(self) -> bool:
-        """It is not our child, so its exit sends no SIGCHLD and has to be polled."""
+        """Whether an earlier supervisor has started the process. Its exit then sends no SIGCHLD, and must be polled."""
         return bool(self.pid) and self._process is None
 
     def adopted_gone(self) -> bool:
@@ -120,7 +123,7 @@ def kill_session(leader: int, started: int) -> None:
 
     The leader's pid cannot be reused while the session has members, so a reused pid means that it is empty.
     """
-    if read_start_time(leader) not in (0, started):
+    if read_start_time(leader) not in (0, started):  # 0 means that no process has this pid
         return
     for process in read_all_stats():
         if process.session == leader and process.state != "Z":

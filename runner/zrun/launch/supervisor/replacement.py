@@ -1,4 +1,4 @@
-"""Replaces a supervisor that has died. Its coordinator and its agent each watch it, so either may die with it."""
+"""Replaces a supervisor that has died. Its coordinator and its agent both watch it, so one survivor suffices."""
 
 import os
 import resource
@@ -23,7 +23,7 @@ from zrun.launch.supervisor.waking import Waker
 
 POLL_S: Final = 0.5
 PAUSE_S: Final = 2.0
-"""Whoever kills all processes of a job, one after another, has this long to get to the others."""
+"""The wait before a replacement. A user who kills the job's processes one by one has this long to kill the rest."""
 _LISTED_WITHIN_LOOKS: Final = 5
 
 
@@ -40,7 +40,7 @@ class SupervisorWatch:
         self._open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._started: list[subprocess.Popen[bytes]] = []
         self._tries = 0
-        """The replacements since a supervisor last ran for long."""
+        """How many replacements this process has started since a supervisor last lived for `crash_loop.STABLE_S`."""
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="supervisor-watch", daemon=True).start()
@@ -51,13 +51,15 @@ class SupervisorWatch:
                 break
             time.sleep(PAUSE_S)
         else:
-            return  # started by hand, through srun or over ssh
+            return  # this process is no supervisor's child: it was started by hand, through srun or over ssh
 
         while True:
             self._wait_for_end()
+            # Once several replacements in a row have died early, wait much longer before the next.
             time.sleep(PAUSE_S if self._tries < NEVER_CAME_UP else crash_loop.STABLE_S)
             self._started = [process for process in self._started if process.poll() is None]
             has_given_up = bool(read_supervisor(self._folder)["failed"])
+            # Do nothing if the supervisor has ended on purpose, or if a replacement is starting or holds the lock.
             if not (has_given_up or self._started or is_supervised(self._folder)) and self._is_listed():
                 self._replace()
 
@@ -77,13 +79,14 @@ class SupervisorWatch:
             self._tries = 0
 
     def _replace(self) -> None:
-        """Start a supervisor. After NEVER_CAME_UP short-lived ones, a coordinator without an agent exits instead."""
+        """Start a supervisor. If too many have died early, and only the coordinator is left, end that instead."""
         if self._tries >= NEVER_CAME_UP and list(living_children(self._folder)) == ["coordinator"]:
             os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
             return
 
         self._tries += 1
         with suppress(OSError), open_log(self._folder.supervisor_log) as log:  # the next round tries again
+            # The "0" is the coordinator's port. A replacement reads the real one from the published address.
             process = subprocess.Popen(
                 [*own_command("zrun.launch.supervisor.main"), str(self._folder.root), "0", REPLACES],
                 stdin=subprocess.DEVNULL,

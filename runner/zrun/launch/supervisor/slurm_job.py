@@ -24,6 +24,7 @@ URGENT_S: Final = 3.0
 _PER_TASK: Final = re.compile(
     r"(SLURM|SRUN)_(NTASKS(_PER_\w+)?|NPROCS|(CPUS|GPUS|TRES)_PER_TASK|(GPU|TRES)_BIND|DISTRIBUTION|EXACT)"
 )
+"""The variables from which srun would take the batch script's task layout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,7 @@ class SlurmJob:
     task: str = ""
 
     def written(self) -> str:
-        """Serialize the job, for `read`."""
+        """Return the text `ID RESTARTS [TASK]`, which `read` parses."""
         return f"{self.id} {self.restarts} {self.task}".rstrip()
 
     def name_in(self, facts: dict[str, str]) -> str:
@@ -94,13 +95,14 @@ def prepare_srun() -> None:
 
 def gpus_from_tasks() -> str:
     """Return the GPUs per node if they were requested per task. Raises UsageError if the nodes' counts differ."""
+    # The first variable looks like `2` or `a100:2`, and the second like `cpu=4,gres/gpu=2`.
     per_task = re.search(r"(\d+)$", env.get("SLURM_GPUS_PER_TASK")) or re.search(
         r"gpu[^,]*[:=](\d+)", env.get("SLURM_TRES_PER_TASK")
     )
     if per_task is None:
         return ""
 
-    layout = env.get("SLURM_TASKS_PER_NODE", "1")  # such as 8(x2),4
+    layout = env.get("SLURM_TASKS_PER_NODE", "1")  # `8(x2),4` means two nodes with 8 tasks, and one with 4
     if "," in layout:
         raise UsageError(
             f"with --gpus-per-task and uneven tasks per node ({layout}), srun cannot give each agent its node's GPUs",
@@ -121,13 +123,16 @@ def request_for_term() -> str:
         and facts.get("JobState") in {"COMPLETING", "CANCELLED"}
         and facts.get("PreemptTime", "None") == "None"
         and facts.get("Reason") not in {"TimeLimit", "NodeDown", "DeadLine"}
-        and facts.get("Restarts") == str(job.restarts)
+        and facts.get("Restarts") == str(job.restarts)  # a requeue would have raised the count
     )
     return "stop" if cancelled else "preempt"
 
 
 def seconds_until_kill() -> float | None:
-    """Call at a signal. Return `KillWait` plus any time that the job has left, or None if Slurm names no end."""
+    """After a signal, return the time until Slurm sends SIGKILL, or None if Slurm names no end.
+
+    That is the time which the job has left, plus the cluster's `KillWait` between SIGTERM and SIGKILL.
+    """
     began = time.monotonic()
     job = from_env()
     if job is None:
@@ -160,7 +165,8 @@ def seconds_used() -> float | None:
 
 def _seconds_to_limit(facts: dict[str, str]) -> float | None:
     if facts.get("PreemptTime", "None") != "None" and facts.get("EndTime", "").isdecimal():
-        return max(0.0, int(facts["EndTime"]) - time.time())  # GraceTime moves the end, and leaves the limit
+        # A preempted job gets the partition's GraceTime, which changes its EndTime but not its TimeLimit.
+        return max(0.0, int(facts["EndTime"]) - time.time())
     if facts.get("TimeLimit") == "UNLIMITED":
         return math.inf
     try:  # unlike EndTime, these do not depend on this node's clock
@@ -170,7 +176,10 @@ def _seconds_to_limit(facts: dict[str, str]) -> float | None:
 
 
 def first_seconds_left() -> float:
-    """Like `seconds_left`, but by the limit at this step's start. It needs no scontrol, but Slurm 23.02."""
+    """Return the time until the limit that held at this step's start, without asking scontrol.
+
+    Slurm sets the variable since 23.02. Without it, the time is infinite.
+    """
     end = env.get("SLURM_JOB_END_TIME")
     return int(end) - time.time() if end.isdecimal() else math.inf
 
@@ -184,7 +193,7 @@ def is_running(job: SlurmJob) -> bool | None:
     """Whether the job still has its allocation, or None if Slurm does not say."""
     facts = describe(job.id)
     if facts.get("JobState") in {"RUNNING", "SUSPENDED"}:
-        return facts.get("Restarts") == str(job.restarts)
+        return facts.get("Restarts") == str(job.restarts)  # after a requeue, the same id has another allocation
     return False if facts.get("JobState") in {*ENDED, "PENDING"} else None
 
 
@@ -205,9 +214,12 @@ def _is_interactive() -> bool:
 
 
 def end_step(tasks: str) -> None:
-    """Send TERM to the other tasks of this step if it has exactly `tasks`, and so holds nothing but one job."""
+    """Send SIGTERM to the other tasks of this step, if the step's number of tasks is `tasks`.
+
+    A step of another size may also hold other jobs, and is left alone.
+    """
     if step() and env.get("SLURM_STEP_NUM_TASKS") == tasks:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # scancel signals this task too
         run("scancel", "--signal=TERM", step())
 
 
@@ -219,7 +231,8 @@ def requeue_without(job: SlurmJob, node: str) -> str:
         return "the job requires specific nodes" if facts else "slurmctld does not answer"
 
     excluded = f"{facts.get('ExcNodeList', '(null)')},{node}".removeprefix("(null),")
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue signals us, and only a pending job can be updated
+    # Only a pending job can be updated, so the requeue comes first. This process must survive its SIGTERM.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     for command in (("requeue", name), ("update", f"JobId={name}", f"ExcNodeList={excluded}")):
         if (scontrol := run("scontrol", *command)).returncode:
             return scontrol.stderr.strip() or f"scontrol {command[0]} failed"

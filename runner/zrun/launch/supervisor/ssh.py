@@ -41,6 +41,7 @@ def ssh(host: str, *remote: str) -> list[str]:
 
 def build_remote_command(*arguments: str) -> str:
     """Build a remote zrun command that uses this interpreter's path if it exists there, or python3."""
+    # -P keeps the remote working directory out of sys.path.
     return (
         f"p={shlex.quote(sys.executable)}; [ -x $p ] || p=python3; exec $p -P -m zrun.cli.main {shlex.join(arguments)}"
     )
@@ -50,6 +51,7 @@ def resolve_host(host: str) -> str:
     """Resolve an alias, user@host or host name through the ssh configuration."""
     program = shlex.split(env.get(env.SSH)) or ["ssh"]
     try:
+        # With -G, ssh prints its configuration for the host, and does not connect.
         output = subprocess.run(
             [*program, "-G", "--", host], capture_output=True, text=True, timeout=10, check=False
         ).stdout

@@ -26,7 +26,7 @@ POLL_S: Final = 0.1
 PAUSE_S: Final = (0.5, 30.0)
 """The shortest and the longest pause before a restart."""
 LIVED_S: Final = 30.0
-"""After an agent has lived this long, the pauses begin anew."""
+"""If an agent has lived this long, its restart gets the shortest pause again."""
 FINAL: Final = frozenset({Exit.DONE, Exit.WRONG_USE})
 """Exit codes that a restart would only repeat: dismissed, or an incompatible zrun."""
 REFUSED_S: Final = 300.0
@@ -40,13 +40,16 @@ class Host:
     name: str
     process: "subprocess.Popen[bytes] | None" = None
     born: float = 0.0
+    """The monotonic time of the last start."""
     not_before: float = 0.0
     """The monotonic time of the next start."""
     over: bool = False
     """The agent is not started again."""
     restarts: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, streak=1))
+    """Doubles the pause with each early exit. It is `exhausted` after too many crashes in a row."""
 
     def begin(self, address: str, token: str, now: float) -> None:
+        """Start the agent over ssh. The token goes through stdin, so that no command line shows it."""
         agent = build_remote_command("agent", "--join", address, "--token-file", "-", "--node", self.name)
         self.process = subprocess.Popen(ssh(self.name, agent), stdin=subprocess.PIPE)
         self.born = now
@@ -84,6 +87,7 @@ def supervise(folder: RunFolder, hosts: list[Host]) -> int:
 
     while not all(host.over for host in hosts):
         now = time.monotonic()
+        # There is no address until the coordinator has published one.
         address = None if stop_signals else read_address(folder)
         for host in hosts:
             host.look(now)

@@ -64,10 +64,10 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
     ends_with_task = run_backend.port and slurm_job.step()
     old_address = read_address(folder)
     port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
-    folder.coordinator.unlink(missing_ok=True)
+    folder.coordinator.unlink(missing_ok=True)  # or the old address would pass for that of the new coordinator
 
-    # A guest must have the default backend, which is one local agent. Nor may it have an offer: descriptors of the
-    # command, as in `3<data`, that a supervisor process passes on to the rank.
+    # A guest must have the default backend, which is one local agent. It must also have no *offer*: extra descriptors
+    # of the command, as in `3<data`. Only a supervisor process can pass those on to the rank.
     offer = Offer.from_env()
     may_be_guest = run_backend == backend.Backend(run_backend.host) and offer is None
     if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):
@@ -134,15 +134,15 @@ def wait_for_end(folder: RunFolder) -> bool:
 def explain_failure(folder: RunFolder) -> str:
     """Return the supervisor's failure message and the tail of the failed program's log."""
     supervisor = read_supervisor(folder)
-    failed = supervisor["failed"]
+    failure_reason = supervisor["failed"]
     program = supervisor["failed_program"] or "coordinator"
     lines = last_lines(log_path(folder, program), 8)
-    if not failed and not lines:
+    if not failure_reason and not lines:
         program = "supervisor"
         lines = last_lines(folder.supervisor_log, 8)
-    text = failed or "the supervisor ended before the coordinator answered"
-    shown = "\n".join(f"    {format_for_display(line)}" for line in lines)
-    return text + (f"; the end of {program}.log:\n{shown}" if lines else "")
+    text = failure_reason or "the supervisor ended before the coordinator answered"
+    log_tail = "\n".join(f"    {format_for_display(line)}" for line in lines)
+    return text + (f"; the end of {program}.log:\n{log_tail}" if lines else "")
 
 
 def last_lines(path: Path, count: int) -> list[str]:

@@ -34,7 +34,9 @@ NEVER_CAME_UP: Final = 5
 FLAPPING: Final = crash_loop.LIMIT
 """The same limit for a program that did come up. Not applied to the coordinator while ranks are running."""
 AGENT_LEAVES_S: Final = 10.0
+"""How long the agent gets to exit at the end, and how long it is not restarted after a deliberate exit."""
 LOCK_S: Final = 3.0
+"""How long to wait for supervisor.lock."""
 SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
 
 C = TypeVar("C", bound=Child)
@@ -55,7 +57,8 @@ class LaunchFiles:
                 self._contents[path] = path.read_bytes()
 
     def restore(self) -> None:
-        """Raises OSError, also if the whole project was deleted, which must stay deleted."""
+        """Write the missing files again. Raises OSError."""
+        # This raises if the project around the runs directory was deleted too, which must stay deleted.
         self._folder.root.parent.parent.stat()
         private_files.make_folder(self._folder.root)
         for path, data in self._contents.items():
@@ -119,11 +122,13 @@ class Supervision(ABC, Generic[C]):
         """Why the supervision has given up, if it has."""
         self.failed_program = ""
         self.crash_loop = ""
+        """A message for the viewer while a child keeps crashing, even if it is still being restarted."""
 
         self._files = LaunchFiles(folder)
         self._deletion = deleted_files.DeletionWatch(folder.root)
         self._restored = False
         self._time_limit = TimeLimitWatch(folder, self.log)
+        # A pipe: a write to `_wake` interrupts `wait`, which watches `_woken`.
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     @abstractmethod
@@ -157,8 +162,8 @@ class Supervision(ABC, Generic[C]):
             self._start_due(now)
             if now >= self._time_limit.due:
                 self._time_limit.look()
-            starts = [child.not_before for child in self.children if not child.pid]
-            self.wait(min(*starts, self._deletion.due_at, self._time_limit.due))
+            start_times = [child.not_before for child in self.children if not child.pid]
+            self.wait(min(*start_times, self._deletion.due_at, self._time_limit.due))
 
         if self.failed:
             self.log(self.failed)
@@ -169,7 +174,7 @@ class Supervision(ABC, Generic[C]):
     def _final(self) -> bool:
         """Whether the job is final and no resume is pending.
 
-        On a full disk, the coordinator's exit code replaces verdict.json.
+        A coordinator that cannot write verdict.json, as on a full disk, reports the end by exiting with OVER_UNWRITTEN.
         """
         over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
         return over and not resume_path(self.folder).exists()
@@ -197,8 +202,9 @@ class Supervision(ABC, Generic[C]):
             cause = crash_loop.last_message(child.log) or f"exit code {code}"
             self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
 
-        training = child is self.coordinator and self._may_be_training()
-        if child.restarts.streak >= limit and not training and not self._final():
+        # Ranks train on without their coordinator, and giving up would kill them.
+        may_be_training = child is self.coordinator and self._may_be_training()
+        if child.restarts.streak >= limit and not may_be_training and not self._final():
             self.failed_program = child.name
             self.failed = f"the {child.name} died {child.restarts.streak} times in a row, last with code {code}"
         self._write_state()
@@ -216,7 +222,10 @@ class Supervision(ABC, Generic[C]):
         return any(SHM.glob(f"zrun-{self.folder.job}-*"))
 
     def _learn_port(self, child: C) -> None:
-        """Remember the coordinator's port for its restart. After three failed starts, allow any port."""
+        """Note whether the dead coordinator had come up, and keep its port for the restart.
+
+        After three failed starts, any port is allowed, because another program may have taken the old one.
+        """
         published = read_coordinator(self.folder)
         if published["pid"] == child.pid:
             self.came_up.add(child.name)
@@ -247,6 +256,7 @@ class Supervision(ABC, Generic[C]):
         """Whether the supervision ends now. Also notes a failure, and dismisses a coordinator that nobody needs."""
         if self._history_is_lost() and not self._final():
             self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
+        # The agent's wrapper has given up, and the job has not become final in the wait that `_died` has set.
         if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
             self.failed_program = self.agent.name
             self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
@@ -255,6 +265,7 @@ class Supervision(ABC, Generic[C]):
 
         if self.hurry and not self.agent.pid:  # the viewer already has the verdict
             self.coordinator.signal(self.ends_coordinator)
+        # Without a death, a pid of 0 only means that the coordinator has yet to be started.
         return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
 
     def _start_due(self, now: float) -> None:

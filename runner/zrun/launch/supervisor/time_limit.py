@@ -29,7 +29,8 @@ POLL_S: Final = (2.0, 300.0)
 def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_left_s: float) -> float:
     """Return how long to wait before asking for a save, or infinity if none is called for now.
 
-    `left_s` remains of the allocation, and this attempt was last asked to save `asked_left_s` before that same end.
+    `left_s` is the time until the allocation ends. `asked_left_s` is how long before that end this attempt was last
+    asked to save, or infinity if it never was.
 
     A save gets twice its measured time, because another may be in progress. Until one has been measured it gets
     `grace_s`, and is repeated nearer to the end if it proves quick. In a short allocation, it waits for half of the
@@ -49,10 +50,11 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     save_s = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
 
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
-    finishes = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
-    if finishes or asked_left_s <= 1.5 * lead_s:
+    finishes_in_time = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
+    if finishes_in_time or asked_left_s <= 1.5 * lead_s:
         return math.inf
 
+    # Halfway is when the attempt has trained for as long as it has left. The last chance leaves one step and one save.
     until_lead_s = left_s - lead_s
     until_halfway_s = (left_s - trained_s) / 2
     until_last_chance_s = left_s - step_s - save_s - SLACK_S
@@ -86,6 +88,7 @@ class TimeLimitWatch:
         shortest_s, longest_s = POLL_S
         if left_s is None and self._end == math.inf:
             longest_s /= 5
+        # `abs`, because Slurm's OverTimeLimit lets a job run past its end.
         self.due = now + max(shortest_s, min(wait_s, abs(self._end - now) / 10, longest_s))
 
     def _save_if_due(self, now: float) -> float:
@@ -96,11 +99,12 @@ class TimeLimitWatch:
             status = decode_status(client.status(job))
             asked_left_s = self._end - self._asked_at.get(status["attempt"], -math.inf)
             wait_s = seconds_until_save(status, left_s, self._spec["preempt"]["grace_s"], asked_left_s)
-            if wait_s >= POLL_S[0]:
+            if wait_s >= POLL_S[0]:  # a later look is still in time
                 return wait_s
 
             when = f"{format_duration(max(0.0, left_s))} before Slurm's time limit"
-            with suppress(OSError):  # the checkpoint then stays, like one of `zrun save`
+            # This file marks the save as zrun's own. Without it, the checkpoint is kept like one of `zrun save`.
+            with suppress(OSError):
                 (self._folder.root / OWN_SAVE_REQUEST).touch(0o600)
             client.send_command(job, "save", by=f"zrun, {when}")
         self._asked_at[status["attempt"]] = now

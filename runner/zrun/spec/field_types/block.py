@@ -47,6 +47,7 @@ class Field:
 
 
 def _find_attribute(struct: type[msgspec.Struct], name: str) -> str:
+    """Return the struct's attribute for a field, which may add a unit: `grace` is stored as `grace_s`."""
     return next(name + unit for unit in ("", "_s", "_bytes", "_steps") if name + unit in struct.__struct_fields__)
 
 
@@ -87,23 +88,23 @@ class Block(Kind):
             node = MappingNode(node.span)
         if not isinstance(node, MappingNode):
             names = ", ".join(self.by_name)
-            off = isinstance(node, Scalar) and node.text.lower() in FALSE_WORDS
-            hint = _SWITCHED_OFF.get(path, "") if off else ""
+            says_off = isinstance(node, Scalar) and node.text.lower() in FALSE_WORDS
+            hint = _SWITCHED_OFF.get(path, "") if says_off else ""
             message = f"{path}: {describe_node(node)} is not a block"
             problems.add(node.span, message, expected=f"a block with {names}", suggestion=hint)
             return BAD
 
         values: dict[str, Any] = {}
         problems_before = problems.count
-        for name, child in unique(node, path, problems):
+        for name, child in unique(node, path, problems):  # reports and skips duplicate keys
             field = self.by_name.get(name.text)
-            where = f"{path}.{name.text}" if path else name.text
-            if problems.full:
+            field_path = f"{path}.{name.text}" if path else name.text
+            if problems.full:  # no further problem would be shown
                 break
             if field is None:
                 unknown_field(name, path, tuple(self.by_name), problems)
                 continue
-            value = field.kind.read(child, where, problems)
+            value = field.kind.read(child, field_path, problems)
             if value is not BAD:
                 values |= field.spread(value)
 
@@ -121,13 +122,13 @@ class Block(Kind):
         properties = {}
         required = []
         for field in self.fields:
-            form = {"description": field.doc, **field.kind.schema()}
+            field_schema = {"description": field.doc, **field.kind.schema()}
             default = self.default(field)
             if default is REQUIRED:
                 required.append(field.name)
             elif not isinstance(field.kind, Block) and (shown := field.kind.show(default)) is not OMIT:
-                form["default"] = shown
-            properties[field.name] = form
+                field_schema["default"] = shown
+            properties[field.name] = field_schema
 
         block: dict[str, Any] = {"type": ["object", "null"] if not required else "object"}
         block |= {"additionalProperties": False, "properties": properties}

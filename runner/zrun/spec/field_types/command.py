@@ -36,9 +36,11 @@ _LAUNCHERS: Final = frozenset(
         "time",
     }
 )
+"""The programs with which `run` may not begin."""
 _UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
 """The launchers that may stay in a suggested command, because zrun translates them."""
 _MODULES: Final = frozenset({"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"})
+"""The modules that are launchers, so that `-m` with one of them does not name the user's script."""
 
 
 class RunLine(Kind):
@@ -94,6 +96,7 @@ class Commands(Kind):
         commands = ListOf(TEXT).read(node, path, problems)
         if commands is BAD:
             return BAD
+        # Braces keep each command's own `;` or `||` apart from the `&&`. The line break ends a trailing comment.
         return " &&\n".join(f"{{ {command.strip()}\n}}" for command in commands if command.strip()) or None
 
     def show(self, value: Any) -> Any:
@@ -109,6 +112,7 @@ def read_words(node: Node, variables: Variables | None = None) -> list[str]:
         case SequenceNode(items=[_, *_]):
             return [validate_text(check_length(_word(item))) for item in node.items]
         case Scalar(empty=False):
+            # YAML may have folded the command's lines into one, so `unfold` also needs the file's own text.
             source = node.span.source.text[node.span.start : node.span.end]
             return split(unfold(validate_text(node.text), source), variables)
         case _:
@@ -131,7 +135,7 @@ def validate_command(words: list[str]) -> list[str]:
     if first == "-m":
         if len(words) < 2 or words[1].startswith("-"):
             raise Wrong("-m without a module", "-m train.main --config configs/7b.yaml")
-        if words[1] == "torch.distributed.launcher":  # the others are translated or taken over
+        if words[1] == "torch.distributed.launcher":  # zrun supports the other two of _MODULES
             raise Wrong(f"run starts {quoted(words[1])}, but zrun starts the workers itself", _suggest_command(words))
         if "/" in words[1]:
             module = words[1].removesuffix(".py").strip("./").replace("/", ".")
@@ -152,9 +156,9 @@ def validate_command(words: list[str]) -> list[str]:
 def _suggest_command(words: list[str]) -> str:
     """Suggest a `run` value without another launcher, and say where the launcher's options go."""
     for index, word in enumerate(words[1:], start=1):
-        module = word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES
-        if word.endswith(".py") or module or word in _UNDERSTOOD:
-            line = f"run: {shlex.join(['-m', *words[index + 1 :]] if module else words[index:])}"
+        starts_module = word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES
+        if word.endswith(".py") or starts_module or word in _UNDERSTOOD:
+            line = f"run: {shlex.join(['-m', *words[index + 1 :]] if starts_module else words[index:])}"
             dropped = shlex.join(option for option in words[1:index] if not option.startswith("python"))
             return f"{line}  # and give {dropped} as nodes, nproc_per_node, env or setup" if dropped else line
     return "write only the script and its arguments"

@@ -25,7 +25,10 @@ _SYNONYMS: Final = (TRUE_WORDS, FALSE_WORDS, ("unlimited", "inf", ".inf", "infin
 
 
 def find_word(text: str, words: Iterable[str]) -> str | None:
-    """Return the one word that `text` spells, ignoring case and separators, or for which it is a synonym."""
+    """Return which of `words` is meant by `text`, or None if none or several are.
+
+    Case and separators are ignored, and synonyms count: `Disabled` finds `off`.
+    """
     known = {_fold(word): word for word in words}
     if (folded := _fold(text)) in known:
         return known[folded]
@@ -118,7 +121,10 @@ def or_word(kind: ScalarKind, word: str, meaning: Any = None) -> ScalarKind:
 
 
 def explicit(kind: ScalarKind, default: Any) -> ScalarKind:
-    """Pair the value with the fact that the job has set it, where setting the default means something."""
+    """Make `kind` parse to `(value, True)`, while a field that the job leaves out is `(default, False)`.
+
+    This is for a field such as `seed`, where writing the default value differs from writing nothing.
+    """
     return replace(
         kind,
         parse=lambda text: (kind.parse(text), True),
@@ -175,6 +181,7 @@ class MapOf(Kind):
     check_name: Callable[[str], str | None]
     """Raises Wrong for an invalid name. May return its canonical spelling."""
     name_form: dict[str, Any]
+    """The JSON schema of a name."""
     expects: str = "a block of names and values"
     base: Callable[[], dict[str, Any]] = dict
     """Returns the default entries."""

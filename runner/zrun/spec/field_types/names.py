@@ -74,12 +74,12 @@ FOREIGN: Final = _read(_TABLE)
 
 def unknown_field(name: Scalar, block: str, own: tuple[str, ...], problems: Problems) -> None:
     """Report an unknown field, with a suggestion if there is one."""
-    where = f"{block}.{name.text}" if block else name.text
+    field_path = f"{block}.{name.text}" if block else name.text
     suggestion = suggest_field(name.text, own, problems.paths)
     if block == "slurm" and not suggestion.startswith(("did you mean", "this field is from Slurm")):
         suggestion = "any other option of sbatch goes in slurm.options, as --NAME=VALUE"
     expected = "" if suggestion else f"one of {', '.join(own)}"
-    problems.add(name.span, f"unknown field {quoted(where)}", expected=expected, suggestion=suggestion)
+    problems.add(name.span, f"unknown field {quoted(field_path)}", expected=expected, suggestion=suggestion)
 
 
 def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> str:
@@ -96,7 +96,8 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
     if name in own:
         return f"did you mean {name}?"
 
-    # A named tool's field comes first, then a close typo, a misplaced field, and at last a distant typo.
+    # The order of preference: a named tool's field, a close typo, a common name (the tool `other` in the table), a
+    # misplaced field, a distant typo, and at last a typo of a field in another block.
     foreign = FOREIGN.get(name.lower())
     if foreign and foreign[0] != "other":
         return _suggest_equivalent(foreign, name)
@@ -113,17 +114,18 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
 
     if near := difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6):
         return f"did you mean {near[0]}?"
-    tails = {path.rsplit(".", 1)[-1]: path for path in reversed(paths)}
-    if far := difflib.get_close_matches(name.lower(), list(tails), n=1, cutoff=0.75):
-        return f"did you mean {tails[far[0]]}?"
+    # `reversed` lets the first path win where several blocks have a field of one name.
+    paths_by_name = {path.rsplit(".", 1)[-1]: path for path in reversed(paths)}
+    if far := difflib.get_close_matches(name.lower(), list(paths_by_name), n=1, cutoff=0.75):
+        return f"did you mean {paths_by_name[far[0]]}?"
     return ""
 
 
 def _suggest_equivalent(foreign: tuple[str, str], name: str) -> str:
     tool, equivalent = foreign
-    whose = "this field is from another tool" if tool == "other" else f"this field is from {tool}"
+    origin = "this field is from another tool" if tool == "other" else f"this field is from {tool}"
     if equivalent == "-":
-        return f"{whose}; zrun does not need it"
+        return f"{origin}; zrun does not need it"
     if name in TOTALS:
-        return f"{whose} and counts the whole job; use {equivalent}, counted per node"
-    return f"{whose}; use {equivalent}"
+        return f"{origin} and counts the whole job; use {equivalent}, counted per node"
+    return f"{origin}; use {equivalent}"

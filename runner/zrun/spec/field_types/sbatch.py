@@ -61,7 +61,7 @@ _RESERVED_IN_JOB_FILE: Final = {
     "--no-requeue": "remove it: a requeue is how the job continues after its time limit or a lost node",
     **dict.fromkeys(("--wait", "--quiet", "--test-only", "--help", "--usage", "--version"), _NEEDS_JOB_ID),
 }
-"""These are allowed after `zrun render`, whose script the user submits."""
+"""The options that only a job file may not have. `zrun render` accepts them, since the user submits its script."""
 
 
 def parse_options(words: Sequence[str]) -> dict[str, str | None]:
@@ -72,7 +72,7 @@ def parse_options(words: Sequence[str]) -> dict[str, str | None]:
         if CONTROL_CHARACTER.search(word):
             raise Wrong(f"sbatch option {word!r} contains a control character", "remove line breaks and tabs from it")
         if name and options[name] is None and not word.startswith("-"):
-            options[name] = word
+            options[name] = word  # the value of the previous option, as in `--time 10`
         else:
             name, value = _split_option(word)
             options[name] = value
@@ -82,6 +82,7 @@ def parse_options(words: Sequence[str]) -> dict[str, str | None]:
 
 
 def _split_option(word: str) -> tuple[str, str | None]:
+    """Return the long name and the value, if any, of a word such as `-G8`, `--gpus=8` or `--exclusive`."""
     if word[:2] in _SHORT:
         return _SHORT[word[:2]], word[2:].removeprefix("=").lstrip() or None
     if match := re.fullmatch(r"(--\w[\w.-]*)(?:[= ](.*))?", word):

@@ -7,6 +7,7 @@ from typing import Final
 
 from zrun.spec.syntax.problem import Wrong, quoted
 
+# DURATION and SIZE are what an error says is expected. The two FORMs are the patterns of the JSON schema.
 DURATION: Final = "a duration such as 90s, 15m, 2h, 7d or 1-00:00:00"
 SIZE: Final = "a size such as 512MiB, 64GiB or 2TB"
 DURATION_FORM: Final = (
@@ -50,7 +51,7 @@ _BYTES_BY_NAME: Final = (
     | {unit[:length].lower(): size for unit, size in _BYTES.items() if "i" in unit for length in (1, 2)}
     | {"byte": 1, "bytes": 1}
 )
-"""A single letter is binary, as in Slurm and Docker."""
+"""The units in lower case, with `gi` and `g` short for `gib`. A single letter is binary, as in Slurm and Docker."""
 _MULTIPLIERS: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6}
 NUMBER: Final = r"(?:[0-9]{1,20}(?:_[0-9]{1,9}){0,6}(?:\.[0-9]{1,9})?|\.[0-9]{1,9})(?:[eE][-+]?[0-9]{1,2})?"
 _GROUPED: Final = re.compile(r"[1-9][0-9]{0,2}([,'\s])[0-9]{3}(?:\1[0-9]{3}){0,5}")
@@ -61,7 +62,9 @@ _WHOLE: Final = re.compile(rf"(?>{NUMBER}\s*[A-Za-zµ]+,?\s*(?:and\s+)?){{1,8}}"
 """A duration of up to eight such parts, as in `1h and 30m`."""
 _STEP_UNIT: Final = re.compile(r"(?:step|iter|iteration|update)s?$", re.IGNORECASE)
 _SLURM: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,6}):([0-9]{2}):([0-9]{2})")
+"""[DAYS-]HOURS:MM:SS"""
 _SLURM_DAYS: Final = re.compile(r"([0-9]{1,6})-([0-9]{1,2})(?::([0-9]{2}))?")
+"""DAYS-HOURS[:MM]"""
 
 
 def parse_integer(text: str, *, at_least: int = 0, at_most: int = LARGEST) -> int:
@@ -88,9 +91,9 @@ def duration_s(text: str) -> float:
     if clock := _SLURM.fullmatch(text):
         return _clock_s(text, *clock.groups())
     if clock := _SLURM_DAYS.fullmatch(text):
-        return _clock_s(text, *clock.groups(), None)
+        return _clock_s(text, *clock.groups(), None)  # this form has no seconds
 
-    parts = _PART.findall(text) if _WHOLE.fullmatch(text) else []
+    parts = _PART.findall(text) if _WHOLE.fullmatch(text) else []  # pairs of number and unit
     if len(parts) == 1 and parts[0][1] == "M":
         raise Wrong(f"the M in {quoted(text)} could mean minutes, months or million", f"{parts[0][0]}m for minutes")
     if text == "0" or (parts and all(unit.lower() in _SECONDS_BY_NAME for _, unit in parts)):
@@ -206,7 +209,8 @@ def show_checkpoint_interval(value: tuple[int | None, float | None, int | None])
 def parse_range(text: str, mark: str, parse: Callable[[str], float], what: str) -> tuple[float, float]:
     """`MIN<mark>MAX`, `MIN..MAX`, `MIN-MAX`, `MIN to MAX`, or one value for both."""
     marks = [mark, "..", " to ", "\N{EN DASH}"]
-    if mark == ":" or not re.search("[0-9]-[0-9]", text):  # otherwise a duration in Slurm's D-HH form
+    # In a range of durations, `1-12` is Slurm's DAYS-HOURS. A range of nodes, whose mark is `:`, has no such form.
+    if mark == ":" or not re.search("[0-9]-[0-9]", text):
         marks.append("-")
 
     # The first character is skipped, because a leading dash is a sign.

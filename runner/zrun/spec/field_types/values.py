@@ -23,6 +23,7 @@ from zrun.spec.syntax.nodes import Node, Scalar
 from zrun.spec.syntax.problem import Problems, Wrong, quoted
 
 FAULTS: Final = tuple(fault.value for fault in FaultClass if fault not in UNCHARGED)
+"""The fault classes that a job file may name: those that are charged to a restart budget."""
 _SIGNALS: Final = tuple(sorted(member.name.removeprefix("SIG") for member in signal.Signals))
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")
@@ -175,7 +176,7 @@ def _show_checkpoint_interval(value: tuple[int | None, float | None, int | None,
 def _memory_cadence(text: str) -> str:
     if word := find_word(text, ("auto", "off")):
         return word
-    units.cadence(text)
+    units.cadence(text)  # only validates, since the spec stores the text
     return text
 
 
@@ -211,10 +212,10 @@ def _any_name(text: str) -> None:
 
 
 def _phase(text: str) -> None:
-    known = {"setup", "first_step", "step", "eval", "save", "exit"}
+    built_in = {"setup", "first_step", "step", "eval", "save", "exit"}
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_.-]{0,47}", text):
         raise Wrong(f"{quoted(text)} is not the name of a phase", "letters, digits, _ . and -, at most 48")
-    if text in known:
+    if text in built_in:
         raise Wrong(f"{text} is a built-in phase", f"watchdog.{text}")
 
 
@@ -232,6 +233,7 @@ FALSE: Final = replace(BOOLEAN, parse=_false)
 JOB_NAME: Final = ScalarKind(
     "letters and digits of any script, and - _ . (not first), at most 63 characters",
     _job_name,
+    # The pattern excludes all of ASCII except letters and digits, and after the first character also allows - _ .
     {"type": ["string", "integer"], "pattern": r"^[^\x00-/:-@\[-`{-\x7f][^\x00-,/:-@\[-^`{-\x7f]{0,62}$"},
 )
 VARIABLE: Final = ScalarKind(
@@ -300,13 +302,13 @@ BACKOFFS: Final = MapOf(
 
 def _hook_name(text: str) -> str:
     names = table.names()
-    if text in names or text in table.RETIRED:
+    if text in names or text in table.RETIRED:  # a job file may still name a hook of an earlier release
         return text
-    # `torch.save` and `Trainer.train` are known by the module that defines them.
+    # A hook's name includes the defining module. So for `torch.save`, look for a name like `torch.serialization.save`.
     first = text.partition(".")[0]
     last = text.rpartition(".")[2]
-    longer = [name for name in names if name.endswith(f".{last}") and first in name.split(".")]
-    hint = f"did you mean {longer[0]}?" if longer else suggest_closest(text, names)
+    full_names = [name for name in names if name.endswith(f".{last}") and first in name.split(".")]
+    hint = f"did you mean {full_names[0]}?" if full_names else suggest_closest(text, names)
     raise Wrong(f"{quoted(text)} is not the name of a hook or a feature", hint)
 
 

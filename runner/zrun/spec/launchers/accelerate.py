@@ -28,8 +28,11 @@ from zrun.spec.syntax.problem import Wrong
 
 _TIMEOUT_S: Final = 300.0
 _MARKER: Final = "zrun-accelerate "
+"""Begins the line of the probe's output that holds its answer."""
+# The beginnings and the ends of the names of the variables that the job takes from Accelerate.
 _PREFIXES: Final = ("ACCELERATE_", "FSDP_", "MEGATRON_LM_", "PARALLELISM_CONFIG_", "NCCL_", "OMP_NUM", "PYTHONPATH")
 _DEVICES: Final = ("_VISIBLE_DEVICES", "_VISIBLE_MODULES", "_VISIBLE_CORES", "ZE_AFFINITY_MASK")
+# Options of Accelerate. The first kind is ignored with a notice, the second is refused, and the third needs no notice.
 _RENDEZVOUS: Final = ("machine_rank", "main_process_ip", "main_process_port", "same_network", "rdzv_backend")
 _HOSTS: Final = ("deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
 _HANDLED: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script", "training_script_args")
@@ -47,6 +50,7 @@ def translate(translation: Translation, words: list[str]) -> None:
     for name, value in answer["environment"].items():
         if not (name.startswith(_PREFIXES) or name.endswith(_DEVICES)) or translation.environment.get(name) == value:
             continue  # inherited, or set by a library that Accelerate imports
+        # The option that would have set this variable: `--mixed_precision` for ACCELERATE_MIXED_PRECISION.
         option = "gpu_ids" if name.endswith(_DEVICES) else name.removeprefix("ACCELERATE_").lower()
         translation.set(f"env.{name}", value, f"--{option}" if option in explicit_options else "")
 
@@ -55,7 +59,7 @@ def translate(translation: Translation, words: list[str]) -> None:
         if name in _RENDEZVOUS:
             translation.ignore(f"--{name}", "zrun connects the ranks itself, on a free port")
         elif name in answer["used"] or name in _HANDLED:
-            continue
+            continue  # it has taken effect, for example through the variables above
         elif name == "max_restarts":
             translation.set("restart.max_restarts", str(options[name]), f"--{name}")
         elif name == "gradient_accumulation_steps":
@@ -69,6 +73,7 @@ def translate(translation: Translation, words: list[str]) -> None:
 
 
 def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
+    """Set `nodes` and `nproc_per_node`. Accelerate's `num_processes` counts the ranks of all machines."""
     options = answer["options"]
     explicit_options = answer["given"]
     processes = options["num_processes"] or 0
@@ -79,6 +84,7 @@ def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
         raise Wrong(f"num_processes ({processes}) is not a multiple of num_machines ({machines})")
 
     # Without a configuration, Accelerate starts several processes wherever it finds several GPUs.
+    # If the job is for other nodes, this machine's answer therefore says nothing.
     depends_on_gpus = translation.for_other_nodes and processes > 1 and not answer["configured"]
     if not (answer["distributed"] or options["cpu"] or options.get("use_cpu") or depends_on_gpus):
         translation.set("nproc_per_node", "1")
@@ -97,6 +103,7 @@ def _ask_accelerate(translation: Translation, words: list[str]) -> dict[str, Any
         process = subprocess.run(
             [python, "-c", probe, *words],
             cwd=translation.workdir,
+            # The variables of an enclosing launcher, such as RANK, would mislead Accelerate.
             env=env.without_launchers(translation.environment)[0],
             stdin=subprocess.DEVNULL,
             capture_output=True,

@@ -32,6 +32,7 @@ _DEFAULT_HOSTFILE: Final = Path("/job/hostfile")
 PARSER: Final = OptionParser(
     "deepspeed",
     (*_RESOURCES, *_PROGRAM, *_IGNORED, *_REFUSED),
+    # The options without a value, and then the short options.
     (*_PROGRAM, "no-ssh", "no-ssh-check", "force-multi", "quiet", "save-pid", "bind-cores-to-rank", "elastic-training"),
     {"-H": "hostfile", "-i": "include", "-e": "exclude", "-q": "quiet"},
 )
@@ -43,6 +44,7 @@ Slots = dict[str, list[int]]
 def translate(translation: Translation, words: list[str]) -> None:
     """Translate the words after `deepspeed`. Raises Wrong."""
     pairs, program = PARSER.parse(words)
+    # An empty value and -1 mean that the option is unset. `--num_accelerators` is another name for `--num_gpus`.
     options = {name.replace("accelerators", "gpus"): value for name, value in pairs if value not in ("", "-1")}
     for name in options:
         option = f"--{name.replace('-', '_')}"
@@ -52,6 +54,7 @@ def translate(translation: Translation, words: list[str]) -> None:
             translation.ignore(option, _IGNORED[name])
 
     _translate_resources(translation, options)
+    # deepspeed passes this argument to the script. Each rank replaces the placeholder with its own number.
     extra = [] if "no-local-rank" in options else [f"--local_rank={LOCAL_RANK}"]
     translation.set_program(program, module="module" in options, no_python="no-python" in options, extra=extra)
 
@@ -74,6 +77,7 @@ def _translate_resources(translation: Translation, options: dict[str, str]) -> N
     if not hosts:
         raise Wrong("deepspeed's options select no host")
 
+    # A job has one choice of GPUs for all nodes, so the first host stands for all.
     slots = next(iter(hosts.values()))
     if "num-gpus" in options:
         translation.set("nproc_per_node", options["num-gpus"], "--num_gpus")
@@ -96,6 +100,7 @@ def _export_variables(translation: Translation) -> None:
     """On several hosts, deepspeed exports the variables in .deepspeed_env; the working directory's file wins."""
     for folder in (translation.workdir, Path(translation.environment.get("HOME", "/"))):
         file = folder / translation.environment.get("DS_ENV_FILE", ".deepspeed_env")
+        # Without an origin, `set` keeps the first value that it gets. So reading backwards lets the last line win.
         for line in reversed(_read_lines(file) if file.is_file() else []):
             name, _, value = line.partition("=")
             translation.set(f"env.{name.strip()}", value.strip())

@@ -49,6 +49,7 @@ _IGNORED: Final = {
     "signals-to-handle": "INT stops the job, and the signals in preempt.signals preempt it",
 }
 _FLAGS: Final = ("standalone", "module", "no-python", "run-path", "virtual-local-rank")
+"""The options that take no value."""
 _WITHOUT_VARIABLE: Final = ("logs-specs", "numa-binding")
 
 PARSER: Final = OptionParser(
@@ -61,6 +62,7 @@ PARSER: Final = OptionParser(
 VARIABLES: Final = {
     f"PET_{name.upper().replace('-', '_')}": name for name in PARSER.names if name not in _WITHOUT_VARIABLE
 }
+"""The variables from which torchrun also reads its options, such as PET_NNODES for `--nnodes`."""
 
 
 def options_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
@@ -82,7 +84,7 @@ def parse_with_installed(
     with suppress(Wrong):
         return parser.parse(words)
 
-    installed = installed_torchrun.read_options()
+    installed = installed_torchrun.read_options()  # maps each name to whether it is a flag
     newer = [name for name in installed if name not in parser.names and name not in PARSER.advice]
     flags = [name for name in newer if installed[name]]
     pairs, program = replace(parser, names=(*parser.names, *newer), flags=(*parser.flags, *flags)).parse(words)
@@ -98,6 +100,7 @@ def translate(translation: Translation, words: list[str], *, legacy: bool = Fals
     parser = replace(PARSER, names=(*PARSER.names, "use-env"), flags=(*_FLAGS, "use-env")) if legacy else PARSER
     pairs, program = parse_with_installed(parser, words, translation.notices.append)
     options = dict(pairs)
+    # The old launcher passes the local rank as an argument. Each rank replaces the placeholder with its own number.
     extra = [f"--local-rank={LOCAL_RANK}"] if legacy and "use-env" not in options else []
     apply_options(translation, options, program, extra)
 
@@ -108,7 +111,7 @@ def apply_options(translation: Translation, options: Mapping[str, str], program:
         hint = "remove it, and select the device with LOCAL_RANK in the script"
         raise Wrong("--virtual-local-rank is not supported, and without it all ranks could use the same GPU", hint)
 
-    translation.set("nproc_per_node", "1")
+    translation.set("nproc_per_node", "1")  # torchrun's default, which differs from zrun's
     for name, value in options.items():
         if name in _FIELDS:
             translation.set(_FIELDS[name], value, f"--{name}")
@@ -127,8 +130,10 @@ def apply_options(translation: Translation, options: Mapping[str, str], program:
     if python := translation.environment.get("PYTHON_EXEC"):
         translation.set("python", python)
     # --run-path overrides --module and --no-python.
-    kinds = () if "run-path" in options else options
-    translation.set_program(program, module="module" in kinds, no_python="no-python" in kinds, extra=extra)
+    program_options = () if "run-path" in options else options
+    translation.set_program(
+        program, module="module" in program_options, no_python="no-python" in program_options, extra=extra
+    )
 
 
 def read_integer(option: str, text: str, at_most: int = units.LARGEST) -> int:

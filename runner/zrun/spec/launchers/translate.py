@@ -20,11 +20,12 @@ _PYTHON: Final = re.compile(r"(?:python|pypy)[0-9.]*")
 _ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL | re.ASCII)
 _SHELLS: Final = ("bash", "sh", "zsh", "dash", "fish")
 _SHEBANG: Final = re.compile(r"#!(?:/bin/sh\n'''exec' \"?| *| *\S*/env +)((?:/[^\s\"]*/)?python[0-9.]*)[\s\"]")
-"""The first form is what installers write if the interpreter's path is too long for a shebang."""
+"""Captures the interpreter of a Python shebang. Installers write the `/bin/sh` form if its path is too long."""
 _NESTED_LAUNCHER: Final = re.compile(
     r"(?:^\s*|[;&|(/]\s*|\b(?:exec|time|nohup|then|do|run) +|=\S* +|=[\"']|-m +)"
     r"(torchrun|deepspeed|accelerate launch|torch\.distributed\.(?:run|launch))\s"
 )
+"""Finds a launcher in a line of shell script, where a command can begin: as after `&&`, `exec`, `X=1` or `-m`."""
 LAUNCHERS: Final = frozenset({"torchrun", "zrun", "deepspeed", "accelerate", "accelerate-launch"})
 _LAUNCHER_MODULES: Final = frozenset(
     {"torch.distributed.run", "torch.distributed.launch", "deepspeed.launcher.runner", "accelerate.commands.launch"}
@@ -38,7 +39,7 @@ def translate(translation: Translation) -> None:
         for _ in range(_MAX_LAYERS):
             if not _remove_launcher(translation):
                 break
-        if not translation.run[0].startswith("-"):
+        if not translation.run[0].startswith("-"):  # `-m module` needs no decision
             _resolve_program(translation)
         if translation.once_per_node:
             _run_once_per_node(translation, "once_per_node")
@@ -47,7 +48,10 @@ def translate(translation: Translation) -> None:
 
 
 def is_tool(scratch: Translation) -> bool:
-    """Whether a command comes down to an installed program, without a launcher in front. Raises Wrong."""
+    """Whether a command comes down to an installed program, without a launcher in front. Raises Wrong.
+
+    This translates `scratch` in place, so the caller must not use it for the job.
+    """
     scratch.once_per_node = True
     translate(scratch)
     is_script = scratch.run[0] == "-m" or scratch.run[0].endswith((".py", ".sh"))
@@ -73,6 +77,7 @@ def _remove_launcher(translation: Translation) -> bool:
     if translation.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
         translation.names_launcher = True
         return False
+    # `.venv/bin/torchrun` would start the ranks with the Python beside it.
     if name in ("torchrun", "deepspeed", "accelerate") and folder and _is_file(translation.workdir / folder / "python"):
         translation.set("python", f"{folder}/python")
         translation.python = translation.python or str(translation.workdir / folder / "python")
@@ -125,25 +130,30 @@ def _resolve_program(translation: Translation) -> None:
     if shebang := _SHEBANG.match(head):
         if installed:
             translation.run[0] = str(installed)
-        is_typed_path = translation.follows_path and is_installed_apart()  # a `python` in front has been set, and wins
+
+        # The shebang counts where a shell would obey it. It is only a default, so a `python` in front of the file wins.
+        is_typed_path = translation.follows_path and is_installed_apart()
         names_other_python = str(Path(shebang[1]).parent) not in (".", *training_folders())
         if (installed or translation.execute or is_typed_path) and names_other_python:
             translation.set("python", shebang[1])
         return
 
     is_shell = Path(first).name in _SHELLS
+    # A wrapper such as `uv run` has become a `setup`, which may put the program on PATH only later.
     translation.execute |= translation.once_per_node and (installed is not None or "setup" in translation.settings)
     if installed and not (is_shell or translation.execute):
         return  # perhaps a launcher that must not run once per rank, so it takes an explicit `launcher: exec`
     if translation.execute or is_shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
         translation.set("launcher", "exec", quoted(first))
         script = next((word for word in translation.run[1:] if not word.startswith("-")), "")
+        # A shell's first argument is either a script's file or, after -c, the script itself.
         _check_nested_launcher(translation, (translation.read_head(script) or script) if is_shell else head)
 
 
 def _check_nested_launcher(translation: Translation, script: str) -> None:
-    """A script that starts its own ranks must run once, not once per rank."""
+    """If the text `script` calls a launcher, make the job run once per node, because it starts its own ranks."""
     for line in script.splitlines():
+        # Skip binary data and comments. The added space lets a launcher's name match at the end of a line.
         if "\0" not in line and (match := _NESTED_LAUNCHER.search(line[:1000].partition("#")[0] + " ")):
             translation.names_launcher = True
             _run_once_per_node(translation, f"a shell script that calls {match[1]}")

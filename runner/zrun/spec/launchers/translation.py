@@ -47,7 +47,7 @@ class Translation:
     for_other_nodes: bool = False
     """The result is stored, so it must not depend on this machine's GPUs."""
     settings: dict[str, Setting] = field(default_factory=dict)
-    """By dotted field name."""
+    """The job's fields by dotted name, as in `{"restart.max_restarts": Setting("3", "--max-restarts")}`."""
     notices: list[str] = field(default_factory=list)
 
     def set(self, path: str, value: str | list[str], origin: str = "") -> None:
@@ -84,12 +84,13 @@ class OptionParser:
     names: Collection[str]
     """All long options, with dashes between words and none in front."""
     flags: Collection[str]
-    """Those that take no value."""
+    """The options that take no value."""
     short: Mapping[str, str]
+    """The long name of each short option, as in `{"-m": "module"}`."""
     optional: Collection[str] = ()
-    """Those that take a value only after `=`. Otherwise it is empty."""
+    """The options that take a value only after `=`. Without one, their value is empty."""
     advice: Mapping[str, str] = field(default_factory=dict)
-    """What to do about options that it lacks, by name."""
+    """Hints for the user about options that this parser rejects, by name."""
 
     def parse(self, words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
         """Return the (name, value) pairs and the remaining words. A flag's value is "1". Raises Wrong."""
@@ -123,6 +124,7 @@ class OptionParser:
         return f"{closest} Otherwise, {misplaced}" if closest else misplaced
 
     def _split(self, word: str) -> tuple[str, str | None]:
+        """Return the option's full name, and its value if the word includes one. Raises Wrong."""
         if word[:2] in self.short:
             return self.short[word[:2]], word[2:].removeprefix("=") or None
 

@@ -107,6 +107,7 @@ class _Builder:
         self.root: Node | None = None
         self._stack: list[_OpenNode] = []
         self._anchors: dict[str, tuple[Node, int]] = {}
+        """The node and the weight of each `&anchor`."""
         self._documents = 0
 
     def take(self, event: Event) -> None:
@@ -121,7 +122,7 @@ class _Builder:
                 self._alias(event, span)
             case ScalarEvent():
                 self._check_tag(event, span)
-                node = Scalar(span, event.value, event.style is not None)
+                node = Scalar(span, event.value, event.style is not None)  # any style but plain counts as quoted
                 self._register(event.anchor, node, 1)
                 self._place(node, 1)
             case MappingStartEvent() | SequenceStartEvent():
@@ -155,6 +156,10 @@ class _Builder:
         self._place(node, weight, at=span)
 
     def _place(self, node: Node, weight: int, at: Span | None = None) -> None:
+        """Add a finished value to the innermost open node. In a mapping, keys and values arrive in turn.
+
+        For an alias, `at` is its own place, which errors show instead of the anchor's.
+        """
         span = at or node.span
         if not self._stack:
             self.root = node

@@ -8,6 +8,7 @@ from typing import Final
 MOST: Final = 100
 """Maximum number of errors shown."""
 WIDTH: Final = 140
+"""Maximum displayed length of a source line."""
 LONGEST: Final = 200
 """Maximum displayed length of a message, suggestion or option."""
 _BREAK: Final = re.compile(r"\r\n|\r|\n")
@@ -24,9 +25,9 @@ class Source:
 
     def place(self, index: int) -> tuple[int, int, str]:
         """Return the 1-based line and column of an offset, and the line's text."""
-        starts = [0, *(line_break.end() for line_break in _BREAK.finditer(self.text))]
-        number = bisect.bisect_right(starts, index)
-        start = starts[number - 1]
+        line_starts = [0, *(line_break.end() for line_break in _BREAK.finditer(self.text))]
+        number = bisect.bisect_right(line_starts, index)
+        start = line_starts[number - 1]
         line = _BREAK.split(self.text[start:], maxsplit=1)[0]
         return number, index - start + 1, line
 
@@ -66,12 +67,13 @@ class Problem:
 
 def _excerpt(number: int, column: int, line: str, length: int) -> list[str]:
     """Return the source line, cut to fit around the column, and a line of carets below the mistake."""
+    # If the mistake is near the right edge or beyond it, shift the excerpt so that it is in the middle.
     start = 0 if column <= WIDTH - 20 else column - 1 - WIDTH // 2
-    shown = line[start : start + WIDTH]
-    before = column - 1 - start
-    carets = max(1, min(length, len(shown.rstrip()) - before))
+    excerpt = line[start : start + WIDTH]
+    caret_offset = column - 1 - start
+    carets = max(1, min(length, len(excerpt.rstrip()) - caret_offset))
     margin = f"{number:>5} | "
-    return [margin + shown.replace("\t", " "), " " * (len(margin) - 2) + "| " + " " * before + "^" * carets]
+    return [margin + excerpt.replace("\t", " "), " " * (len(margin) - 2) + "| " + " " * caret_offset + "^" * carets]
 
 
 def shorten(text: str, most: int = LONGEST) -> str:

@@ -27,16 +27,18 @@ _TOKEN: Final = re.compile(
 _EXPANSION: Final = re.compile(r"\$(?:[A-Za-z_]\w*|\{[^}]*\}?|\()|`|^~(?:/.*)?$")
 """What a shell would expand: a variable, a command substitution or a leading tilde."""
 _OPERATOR: Final = re.compile(r"^\d*[<>]|^[|&;]|[|&;]$|&&|\|\||\|tee$|>&\d|>[\w./-]*\.(?:log|txt|out|err)$")
-"""Inside a word these characters are usually data, as in `--filter=len>5` or `--layers=q|k`, and are kept."""
+"""A shell's redirection, pipe or separator. Within a word, as in `--filter=len>5`, such a character is usually data."""
 _SPECIAL_TOKEN: Final = re.compile(r"<[^<>]+>")
-"""Such as `<eos>`."""
+"""A tokenizer's special token, such as `<eos>`, which only looks like a redirection."""
 _TYPOGRAPHIC: Final = re.compile(r"\xa0|^[\u2013\u2014](?=-?[a-z])|(?:^|(?<==))[\u2018\u201c]")
 """What word processors make of spaces, dashes and quotes. A lenient script would silently ignore such an option."""
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 _PIECE: Final = re.compile(rf"{REFERENCE.pattern}|{_QUOTING}|[^$'\"\\]+|.", re.DOTALL | re.ASCII)
 """One part of a word: a variable (the group `plain` or `braced` has its name), quoted text, or other text."""
 _IN_DOUBLE_QUOTES: Final = re.compile(rf'{REFERENCE.pattern}|\\[\n"\\$`]', re.ASCII)
+"""What a shell replaces inside double quotes: a variable, or one of these escapes."""
 _PROGRAM: Final = re.compile(r"[A-Za-z_][\w-]*|.*\.(?:py|sh)|.*python[\d.]*|.*/s?bin/.*")
+"""What the first word of a command may look like: a bare name, a script, an interpreter, or a path in `bin`."""
 
 
 def split(text: str, variables: Variables | None = None) -> list[str]:
@@ -80,12 +82,14 @@ def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
     """
 
     def inside_quotes(match: re.Match[str]) -> str:
+        """Return a variable's value, or the character after a backslash. An escaped line break vanishes."""
         return variables.require(match) if match[0][0] == "$" else match[0][1].strip("\n")
 
-    name = word[: word.index("=") + 1] if assigns else ""
-    home, rest = variables.split_home(word[len(name) :])
+    assignment = word[: word.index("=") + 1] if assigns else ""
+    # `home` is the expansion of a leading `~`, or empty.
+    home, rest = variables.split_home(word[len(assignment) :])
     # Each field collects the pieces of one resulting argument. An empty string is a piece, so `""` stays one.
-    fields = [[name + home] if name or home else []]
+    fields = [[assignment + home] if assignment or home else []]
     for piece in _PIECE.finditer(rest):
         if piece["plain"] or piece["braced"]:
             value = variables.require(piece)
@@ -108,9 +112,11 @@ def unfold(value: str, source: str) -> str:
         source: The same scalar in the file.
 
     """
+    # YAML folds nothing in a literal block, `|`.
     if "\n" not in source or source.startswith("|"):
         return value
 
+    # Strip YAML's own syntax from the source lines: the header of a folded block, or the quotes and their escapes.
     lines = [line.strip() for line in source.splitlines()]
     if source.startswith(">"):
         lines = lines[1:]
