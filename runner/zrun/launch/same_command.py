@@ -55,7 +55,7 @@ from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.launch.supervisor.start import LOCK_STAYS_S
 from zrun.spec.job import JobSpec
 
-_IN_USE: Final = "command.lock"
+_IN_USE_LOCK: Final = "command.lock"
 """The lock in `checkpoint.dir` that a command holds, so that no other command adopts its run meanwhile."""
 _POLL_S: Final = 0.25
 
@@ -243,10 +243,10 @@ class CommandRun(StoredRun):
             other_arguments=len(changed.words),
             is_incidental=self._is_incidental(changed),
             has_twin=record.has_twin,
-            other_contents=self._rewritten(record, changed),
+            other_contents=self._rewritten_files(record, changed),
         )
 
-    def _rewritten(self, record: CommandRecord, changed: Differences) -> tuple[str, ...]:
+    def _rewritten_files(self, record: CommandRecord, changed: Differences) -> tuple[str, ...]:
         """Return the arguments that name the same file as in the recorded command, but whose file has changed."""
         if record.identity is None:
             return ()
@@ -366,7 +366,7 @@ def _was_deleted(output: Path, runs_dir: Path) -> bool:
 
 
 def _open_lock(directory: Path) -> int:
-    return os.open(directory / manifest.CONTROL / _IN_USE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    return os.open(directory / manifest.CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:

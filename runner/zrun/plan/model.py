@@ -96,7 +96,7 @@ class _Token(NamedTuple):
 
     times: str
     size: str
-    sign: str
+    punctuation: str
 
 
 def parse_wrap(text: str) -> Wrap:
@@ -119,7 +119,7 @@ def parse_wrap(text: str) -> Wrap:
 def _parse_sequence(text: str, tokens: list[_Token], position: int, depth: int) -> tuple[Wrap, int]:
     """Parse terms separated by commas or plus signs, up to `)` or the end."""
     wrap, position = _parse_term(text, tokens, position, depth)
-    while position < len(tokens) and tokens[position].sign in {",", "+"}:
+    while position < len(tokens) and tokens[position].punctuation in {",", "+"}:
         term, position = _parse_term(text, tokens, position + 1, depth)
         wrap = Wrap(wrap.units + term.units, wrap.groups + term.groups)
     if len(wrap.units) > _MAX_UNITS:
@@ -132,7 +132,7 @@ def _parse_term(text: str, tokens: list[_Token], position: int, depth: int) -> t
     if position >= len(tokens) or depth > _MAX_DEPTH:
         raise _syntax_error(text)
 
-    times, size, sign = tokens[position]
+    times, size, punctuation = tokens[position]
     if times:
         inner, position = _parse_term(text, tokens, position + 1, depth + 1)
         if len(inner.units) * int(times) > _MAX_UNITS:
@@ -144,9 +144,9 @@ def _parse_term(text: str, tokens: list[_Token], position: int, depth: int) -> t
         params = round(float(size.removesuffix(suffix)) * _SCALE[suffix])
         return Wrap((params,), (params,)), position + 1
 
-    if sign == "(":
+    if punctuation == "(":
         inner, position = _parse_sequence(text, tokens, position + 1, depth + 1)
-        if position < len(tokens) and tokens[position].sign == ")":
+        if position < len(tokens) and tokens[position].punctuation == ")":
             return Wrap(inner.units, (sum(inner.units),)), position + 1
     raise _syntax_error(text)
 

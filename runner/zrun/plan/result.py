@@ -117,11 +117,11 @@ def _best(rows: list[dict[str, Any]]) -> dict[str, Any] | None:
     if not fitting:
         return None
 
-    def rank(row: dict[str, Any]) -> tuple[float, int, int]:
+    def cost(row: dict[str, Any]) -> tuple[float, int, int]:
         wire_bytes = row["wire_bytes"]
         return row["step_floor_s"] or 0.0, wire_bytes["inter"], wire_bytes["inter"] + wire_bytes["intra"]
 
-    best_row = min(fitting, key=rank)
+    best_row = min(fitting, key=cost)
     return {key: best_row[key] for key in ("strategy", "shard_group", "secondary_group", "label")}
 
 

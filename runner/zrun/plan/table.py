@@ -62,9 +62,8 @@ def format_heading(plan: dict[str, Any]) -> list[str]:
     item_bytes = recipe["bytes_per_parameter"]
     trainable = "" if model["trainable"] == model["params"] else f", {model['trainable']:,} trainable"
     # Only trainable parameters have gradients and optimizer state.
-    total_bytes = plan["params"] * item_bytes["parameters"] + model["trainable"] * (
-        item_bytes["total"] - item_bytes["parameters"]
-    )
+    training_bytes = model["trainable"] * (item_bytes["total"] - item_bytes["parameters"])
+    total_bytes = plan["params"] * item_bytes["parameters"] + training_bytes
     dtypes = [f"{name} {recipe[name]}" for name in ("parameters", "gradients", "master")]
     dtypes.append(f"moments {'+'.join(recipe['moments']) or 'none'}")
     ranks = f"{plan['world']} ranks on {plan['nodes']} node(s)"

@@ -57,17 +57,17 @@ def select_by_size(model: nn.Module) -> list[str]:
     threshold = sum(parameter.numel() for parameter in model.parameters()) / AUTO_PARTS
     wrapped: list[str] = []
 
-    def left(name: str, module: nn.Module) -> int:
+    def visit(name: str, module: nn.Module) -> int:
         """Add the large modules of this subtree to `wrapped`, and return how many parameters remain unwrapped."""
         own = sum(parameter.numel() for parameter in module.parameters(recurse=False))
-        unwrapped = own + sum(left(f"{name}.{key}" if name else key, child) for key, child in module.named_children())
+        unwrapped = own + sum(visit(f"{name}.{key}" if name else key, child) for key, child in module.named_children())
         # The root, whose name is empty, is always wrapped. A container has no forward, so FSDP cannot wrap it.
         if name and unwrapped >= threshold and not isinstance(module, nn.ModuleList | nn.ModuleDict):
             wrapped.append(name)
             return 0
         return unwrapped
 
-    left("", model)
+    visit("", model)
     return wrapped
 
 

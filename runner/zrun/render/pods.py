@@ -22,7 +22,7 @@ RUN_AS: Final = 1000
 """The user of deploy/Dockerfile."""
 MARGIN_S: Final = 30.0
 """The time from the end of preempt.grace until the kubelet kills the pod."""
-LITTLE_SHM: Final = "8Gi"
+DEFAULT_SHM: Final = "8Gi"
 """The size of /dev/shm for a job that sets no `resources.shm`."""
 SHM_MARGIN_MIB: Final = 64
 """`resources.shm` must still be free when zrun has created its own files."""
@@ -58,7 +58,7 @@ class ClusterConfig:
 
 def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: list[str]) -> dict[str, Any]:
     """Return the pod template. `job_file` is the file's text, and `options` go to `zrun launch`."""
-    shm = LITTLE_SHM
+    shm = DEFAULT_SHM
     if spec.resources.shm_bytes:
         shm = f"{math.ceil(spec.resources.shm_bytes / 2**20) + SHM_MARGIN_MIB}Mi"
 
@@ -174,9 +174,11 @@ def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dic
         ],
         "lifecycle": {"preStop": {"exec": {"command": ["/bin/sh", "-c", _PRE_STOP]}}},
         # The agent rewrites this file every two seconds, with its connection state.
-        "livenessProbe": _probe(f"[ $(( $(date +%s) - $(stat -c %Y {ALIVE}) )) -lt {_LIVENESS_TIMEOUT_S} ]", 20, 3),
-        "readinessProbe": _probe(f"grep -q connected {ALIVE}", 5, 2),
-        "startupProbe": _probe(f"[ -e {ALIVE} ]", 2, 60),
+        "livenessProbe": _probe(
+            f"[ $(( $(date +%s) - $(stat -c %Y {ALIVE}) )) -lt {_LIVENESS_TIMEOUT_S} ]", period_s=20, failures=3
+        ),
+        "readinessProbe": _probe(f"grep -q connected {ALIVE}", period_s=5, failures=2),
+        "startupProbe": _probe(f"[ -e {ALIVE} ]", period_s=2, failures=60),
     }
 
 

@@ -41,7 +41,7 @@ VARIABLES: Final = {
     "SBATCH_MEM_PER_NODE": "--mem",
 }
 """sbatch's environment variables that affect the script. `zrun launch` reads them in place of options after `--`."""
-_WIDE: Final = 38
+_DIRECTIVE_WIDTH: Final = 38
 """The width to which a directive is padded before its comment."""
 _CONTAINER_OPTIONS: Final = ("--container", "--no-container")
 _AGENT_OPTIONS: Final = (*_CONTAINER_OPTIONS, "--agent-wrapper", "--agent-zrun")
@@ -334,7 +334,7 @@ def _line(name: str, value: str | None, why: str) -> str:
     text = f"#SBATCH {name}" + (f"={_quoted(value)}" if value is not None else "")
     if CONTROL_CHARACTER.search(text):
         raise UsageError(f"sbatch option {name!r} contains a control character", "remove line breaks and tabs from it")
-    return f"{text.ljust(_WIDE)} # {why}" if why else text
+    return f"{text.ljust(_DIRECTIVE_WIDTH)} # {why}" if why else text
 
 
 def _quoted(value: str) -> str:

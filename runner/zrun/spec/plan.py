@@ -16,7 +16,7 @@ PUBLISHED: Final = {"rsc-1": 6.50, "rsc-2": 2.34, "llama-3": 3.789}
 """Published failure rates per 1000 node-days. See docs/reference/plan.md for the sources."""
 
 _AMOUNT: Final = rf"({units.NUMBER})\s*"
-_THOUSANDS: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
+_COUNT_SCALES: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
 """The suffixes of counts, where B means billion."""
 _SCALES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15}
 """The SI prefixes of bit rates and FLOP/s."""
@@ -28,7 +28,7 @@ def count(text: str) -> int:
     match = re.fullmatch(_AMOUNT + r"([KMBGT]?)", text.upper())
     if not match:
         raise Wrong(f"{quoted(text)} is not a count", "for example 27B, 350M or 124439808")
-    value = round(Decimal(match[1]) * _THOUSANDS[match[2]])
+    value = round(Decimal(match[1]) * _COUNT_SCALES[match[2]])
     if not 0 < value <= units.LARGEST:
         raise Wrong(f"{quoted(text)} is out of range", "for example 27B")
     return value
@@ -36,8 +36,8 @@ def count(text: str) -> int:
 
 def _show_count(value: int) -> str:
     for unit in ("T", "B", "M", "k"):
-        if value % _THOUSANDS[unit] == 0:
-            return f"{value // _THOUSANDS[unit]}{unit}"
+        if value % _COUNT_SCALES[unit] == 0:
+            return f"{value // _COUNT_SCALES[unit]}{unit}"
     return str(value)
 
 

@@ -70,14 +70,14 @@ class _Rows(msgspec.Struct, frozen=True, array_like=True):
 
 
 # The first two read the changing fields as a tuple. The next two are the defaults that clear those fields.
-_OF_JOB: Final = attrgetter(*JobBeat.__struct_fields__)
-_OF_VITALS: Final = attrgetter(*VitalsBeat.__struct_fields__)
-_JOB_WITHOUT: Final = msgspec.structs.asdict(JobBeat())
-_VITALS_WITHOUT: Final = msgspec.structs.asdict(VitalsBeat())
+_READ_JOB_BEAT: Final = attrgetter(*JobBeat.__struct_fields__)
+_READ_VITALS_BEAT: Final = attrgetter(*VitalsBeat.__struct_fields__)
+_EMPTY_JOB_BEAT: Final = msgspec.structs.asdict(JobBeat())
+_EMPTY_VITALS_BEAT: Final = msgspec.structs.asdict(VitalsBeat())
 _encoder: Final = msgspec.msgpack.Encoder()
-_stable: Final = msgspec.msgpack.Decoder(NodeReport)
-_beat: Final = msgspec.msgpack.Decoder(Beat)
-_rows: Final = msgspec.msgpack.Decoder(_Rows)
+_report_decoder: Final = msgspec.msgpack.Decoder(NodeReport)
+_beat_decoder: Final = msgspec.msgpack.Decoder(Beat)
+_rows_decoder: Final = msgspec.msgpack.Decoder(_Rows)
 
 
 def split_report(report: NodeReport) -> tuple[bytes, bytes]:
@@ -90,18 +90,18 @@ def split_report(report: NodeReport) -> tuple[bytes, bytes]:
         quiet_s=0.0,
         # Whether the node is leaving belongs to the stable part. Only the countdown is in the Beat.
         leaving_in_s=None if report.leaving_in_s is None else 0.0,
-        vitals=replace(report.vitals, **_VITALS_WITHOUT),
-        jobs={name: replace(job, **_JOB_WITHOUT) for name, job in report.jobs.items()},
+        vitals=replace(report.vitals, **_EMPTY_VITALS_BEAT),
+        jobs={name: replace(job, **_EMPTY_JOB_BEAT) for name, job in report.jobs.items()},
     )
-    jobs = {name: JobBeat(*_OF_JOB(job)) for name, job in report.jobs.items()}
-    vitals = VitalsBeat(*_OF_VITALS(report.vitals))
+    jobs = {name: JobBeat(*_READ_JOB_BEAT(job)) for name, job in report.jobs.items()}
+    vitals = VitalsBeat(*_READ_VITALS_BEAT(report.vitals))
     beat = Beat(report.serial, report.at, jobs, report.quiet_s, report.leaving_in_s, vitals)
     return _encoder.encode(stable), pack(beat)
 
 
 def decode_report(stable: bytes, beat: bytes) -> NodeReport:
     """Decode both parts into a report. Raises msgspec errors for invalid bytes."""
-    return join(_stable.decode(stable), unpack(beat))
+    return join(_report_decoder.decode(stable), unpack(beat))
 
 
 def pack(beat: Beat) -> bytes:
@@ -110,12 +110,12 @@ def pack(beat: Beat) -> bytes:
 
 def unpack(beat: bytes) -> Beat:
     """Decode a heartbeat. Raises msgspec errors for invalid bytes."""
-    return _beat.decode(beat)
+    return _beat_decoder.decode(beat)
 
 
 def rows_in(beat: bytes, job: str) -> bytes | None:
     """Decode only this job's rows; None if the job is absent."""
-    job_rows = _rows.decode(beat).jobs.get(job)
+    job_rows = _rows_decoder.decode(beat).jobs.get(job)
     return job_rows.rows if job_rows is not None else None
 
 

@@ -37,7 +37,7 @@ from zrun.spec.write import to_yaml
 
 
 @dataclass(frozen=True, slots=True)
-class _Accepted:
+class _AcceptedJob:
     """A job that sbatch has accepted."""
 
     id: str
@@ -45,7 +45,7 @@ class _Accepted:
     facts: dict[str, str]
     """The fields of `scontrol show job`."""
 
-    def take(self, folder: RunFolder, task: str, submission: Submission) -> None:
+    def record_in(self, folder: RunFolder, task: str, submission: Submission) -> None:
         """Record that this Slurm job holds the run, and register the run as the newest."""
         record = SlurmRecord(
             job=f"{self.id}_{task}" if task else self.id,
@@ -68,25 +68,25 @@ def list_tasks(spec: JobSpec) -> list[str]:
     return slurm.array_tasks(array) if array else [""]
 
 
-def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: list[str]) -> list[RunFolder]:
-    """Submit the job, unless Slurm has it already, and return its runs. `launches` has one entry for each task."""
-    with runs.launch_lock(launches[0].runs_dir):
-        if len(launches) > 1:
-            launches = _deal_runs(launches)
+def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: list[str]) -> list[RunFolder]:
+    """Submit the job, unless Slurm has it already, and return its runs. `job_files` has one entry for each task."""
+    with runs.launch_lock(job_files[0].runs_dir):
+        if len(job_files) > 1:
+            job_files = _assign_earlier_runs(job_files)
         # A *foreign* run has files of another user. A new run replaces it, unless `--resume` makes that an error.
-        choices = [unless_foreign(launch.choose(), is_asked=launch.resume is not None) for launch in launches]
-        planned = list(zip(launches, choices, strict=True))
+        choices = [unless_foreign(job_file.choose(), is_asked=job_file.resume is not None) for job_file in job_files]
+        planned = list(zip(job_files, choices, strict=True))
         # One call of sbatch submits the whole array, so it would duplicate any task that Slurm still has.
         if any(choice.done for choice in choices):
-            return [_follow(launch, choice) for launch, choice in planned if choice.done]
+            return [_announce_submitted(job_file, choice) for job_file, choice in planned if choice.done]
 
-        for launch, choice in planned:
+        for job_file, choice in planned:
             announce_choice(choice)
             continued_job = choice.folder.job if choice.folder else None
-            runs.check_checkpoints(launch.spec.checkpoint, launch.spec.name, continued_job, fresh=launch.fresh)
+            runs.check_checkpoints(job_file.spec.checkpoint, job_file.spec.name, continued_job, fresh=job_file.fresh)
 
         script = _render(request)
-        folders = [choice.folder or create_run(launch.spec, launch) for launch, choice in planned]
+        folders = [choice.folder or create_run(job_file.spec, job_file) for job_file, choice in planned]
         try:
             accepted = _sbatch(script, slurm.sbatch_arguments(request.spec))
         except (UsageError, KeyboardInterrupt):
@@ -95,12 +95,13 @@ def submit(request: RenderRequest, launches: Sequence[JobFile], agent_flags: lis
                 shutil.rmtree(folder.root, ignore_errors=True)
             raise
 
-        for (launch, choice), folder in zip(planned, folders, strict=True):
-            task = launch.task
+        for (job_file, choice), folder in zip(planned, folders, strict=True):
+            task = job_file.task
             if choice.folder is None:
-                runs.write_job(folder, spec_to_dict(launch.spec), to_yaml(launch.spec), SlurmJob(accepted.id, 0, task))
-            launch.additions.write(folder)  # what the command line and the shell add to the job file
-            accepted.take(folder, task, _describe_submission(launch.spec, request.file, agent_flags))
+                job = SlurmJob(accepted.id, restarts=0, task=task)
+                runs.write_job(folder, spec_to_dict(job_file.spec), to_yaml(job_file.spec), job)
+            job_file.additions.write(folder)  # what the command line and the shell add to the job file
+            accepted.record_in(folder, task, _describe_submission(job_file.spec, request.file, agent_flags))
         return folders
 
 
@@ -121,26 +122,26 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
     submission = before.copy()
     submission["resumed_spec"] = spec_to_dict(spec)
     submission["rollback"] = rollback
-    accepted.take(folder, task, submission)
+    accepted.record_in(folder, task, submission)
 
 
-def _deal_runs(launches: Sequence[JobFile]) -> list[JobFile]:
+def _assign_earlier_runs(job_files: Sequence[JobFile]) -> list[JobFile]:
     """Assign each task of an array its earlier runs, so that not every task has to read every run directory."""
     by_task: dict[tuple[str, str], list[RunFolder]] = defaultdict(list)
-    for folder in runs.find_runs_where(launches[0].runs_dir, lambda _: True):
+    for folder in runs.find_runs_where(job_files[0].runs_dir, lambda _: True):
         if job := runs.read_slurm_job(folder):
             by_task[read_spec(folder)["name"], job.task].append(folder)
-    return [replace(launch, candidates=by_task[launch.spec.name, launch.task]) for launch in launches]
+    return [replace(job_file, candidates=by_task[job_file.spec.name, job_file.task]) for job_file in job_files]
 
 
-def _follow(launch: JobFile, choice: RunChoice) -> RunFolder:
+def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
     """Say that Slurm has the run already, warn of changed settings that it will ignore, and return its directory."""
     folder = choice.folder
     assert folder is not None
     announce_choice(choice)
 
     submission = slurm_record.read_submission(folder)
-    current_spec = spec_to_dict(launch.spec)
+    current_spec = spec_to_dict(job_file.spec)
     submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
     if changed := [field for field in current_spec if current_spec[field] != submitted_spec.get(field)]:
         say(
@@ -179,7 +180,7 @@ def _render(request: RenderRequest) -> str:
     return script.text
 
 
-def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -> _Accepted:
+def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -> _AcceptedJob:
     sbatch = slurm_commands.run("sbatch", "--parsable", *arguments, text=script, workdir=workdir)
     if sbatch.returncode:
         # The code 127 means that sbatch could not be run.
@@ -189,4 +190,4 @@ def _sbatch(script: str, arguments: Sequence[str], workdir: str | None = None) -
     # The last line is `JOB` or `JOB;CLUSTER`. A site's wrapper of sbatch may print other lines before it.
     job, _, cluster = sbatch.stdout.strip().rpartition("\n")[2].partition(";")
     facts = slurm_commands.describe(job, cluster, slurm_queue.ANSWER_S)
-    return _Accepted(job, cluster or slurm_queue.QUEUE.local_cluster(), facts)
+    return _AcceptedJob(job, cluster or slurm_queue.QUEUE.local_cluster(), facts)

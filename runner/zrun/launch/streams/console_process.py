@@ -49,7 +49,7 @@ class ConsoleProcess:
         self._selector = selectors.DefaultSelector()
         self._shims: dict[socket.socket, bytearray] = {}
         """The connected shims, each with the bytes of its incomplete frame."""
-        self._requests = b""
+        self._partial_request = b""
 
         self._work: queue.SimpleQueue[tuple[Callable[[], None], int] | None] = queue.SimpleQueue()
         """The writes to do, each with its size. None ends the writer."""
@@ -57,7 +57,7 @@ class ConsoleProcess:
 
         self._job_pid = 0
         self._paused = False
-        self._attached = False
+        self._has_seen_rank = False
         self._ending = False
         self._is_command_gone = False
 
@@ -71,7 +71,7 @@ class ConsoleProcess:
             ready = self._selector.select(self._timeout_s())
             for key, _ in sorted(ready, key=lambda event: event[0].fileobj is self._control):  # output before messages
                 key.data()  # the handler that was registered for this socket
-            self._regulate()
+            self._limit_backlog()
             if not ready and (self._ending or self._is_abandoned()):  # first read all that has been sent
                 break
 
@@ -99,7 +99,7 @@ class ConsoleProcess:
             if console.is_same_user(shim):
                 socket.send_fds(shim, [self._greeting], [0, 1, 2])
                 self._shims[shim] = bytearray()
-                self._paused = False  # so that `_regulate` pauses the new shim too, if the backlog is over the limit
+                self._paused = False  # so that `_limit_backlog` pauses the new shim too, if need be
                 self._selector.register(shim, selectors.EVENT_READ, partial(self._read_shim, shim))
                 return
         shim.close()
@@ -115,8 +115,8 @@ class ConsoleProcess:
         for source, output in console.take_frames(self._shims[shim]):
             self._received_bytes += len(output)
             self._work.put((partial(self._router.route, source, output), len(output)))
-            if not self._attached:
-                self._attached = True
+            if not self._has_seen_rank:
+                self._has_seen_rank = True
                 _send(self._control, b"!")  # tells the command that the first rank is connected
 
     def _read_control(self) -> None:
@@ -124,14 +124,14 @@ class ConsoleProcess:
             self._selector.unregister(self._control)
             self._is_command_gone = True
 
-        *lines, self._requests = (self._requests + data).split(b"\n")
+        *lines, self._partial_request = (self._partial_request + data).split(b"\n")
         for request in map(json.loads, lines):
             if "say" in request:
                 self._work.put((partial(self._router.say, request["say"].encode(errors="backslashreplace")), 0))
             self._job_pid = request.get("job", self._job_pid)
             self._ending = request.get("end", self._ending)
 
-    def _regulate(self) -> None:
+    def _limit_backlog(self) -> None:
         """Pause the shims while too much output is unwritten, and resume them once half of the limit is left."""
         backlog = self._received_bytes - self._written_bytes
         paused = backlog > (BACKLOG_BYTES // 2 if self._paused else BACKLOG_BYTES)

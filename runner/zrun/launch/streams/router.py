@@ -56,11 +56,11 @@ class Router:
         self._attempt = 0
         self._mid_line = False
         """Whether the last write that appears on stderr has left its line unfinished."""
-        self._reported: set[int | str] = set()
+        self._failed_targets: set[int | str] = set()
 
     @property
     def lost_output(self) -> bool:
-        return bool(self._reported)
+        return bool(self._failed_targets)
 
     def route(self, source: Source, data: bytes) -> None:
         """Handle one frame. A frame without data flushes what is held back of its stream."""
@@ -75,10 +75,12 @@ class Router:
 
         # A message that zrun prints inside a rank must begin on a new line, even after an unfinished one.
         output, *messages = split_at_messages(joined[:end])
-        self._emit(source, strip_marks(output)[0], final=not data)  # [0] is the text, and [1] the removed markers
+        text, _markers = strip_marks(output)
+        self._emit(source, text, final=not data)
         for message in messages:
             self._end_line(source)
-            self._emit(source, strip_marks(message)[0], final=False)
+            text, _markers = strip_marks(message)
+            self._emit(source, text, final=False)
 
     def idle(self) -> None:
         """Call when no output has come for a moment: what looked like the start of a marker was none."""
@@ -140,8 +142,9 @@ class Router:
         try:
             _write_all(target if isinstance(target, int) else self._open(target), data)
         except OSError as error:
-            if error.errno not in _READER_GONE and target not in self._terminals and target not in self._reported:
-                self._reported.add(target)
+            is_users_choice = error.errno in _READER_GONE or target in self._terminals
+            if not is_users_choice and target not in self._failed_targets:
+                self._failed_targets.add(target)
                 name = NAMES[target] if isinstance(target, int) else target
                 self.say(os.fsencode(f"zrun: output is lost: cannot write {name}: {error.strerror}; see `zrun logs`"))
 

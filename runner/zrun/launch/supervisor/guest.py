@@ -57,12 +57,12 @@ class GuestSupervisor(Supervision[Service]):
         coordinator = Service("coordinator", log_path(folder, "coordinator"))
         super().__init__(folder, coordinator, Service("agent", log_path(folder, "agent")), port)
         self.pid = os.getpid()
-        self._command = command
+        self._command_folder = command
         self._variables = env.snapshot()
         self._exits: list[tuple[Service, int | None]] = []
         """The services that have ended, with their exit codes, until `collect_exits` handles them."""
         self._shims: list[subprocess.Popen[bytes]] = []
-        self._code = 1
+        self._exit_code = 1
         self._thread = threading.Thread(target=self._run_and_release, name="supervisor", daemon=True)
 
     @classmethod
@@ -83,7 +83,7 @@ class GuestSupervisor(Supervision[Service]):
         return supervisor
 
     def poll(self) -> int | None:
-        return None if self._thread.is_alive() else self._code
+        return None if self._thread.is_alive() else self._exit_code
 
     def terminate(self) -> None:
         """Tell the supervisor that the verdict has been read."""
@@ -93,7 +93,7 @@ class GuestSupervisor(Supervision[Service]):
 
     def _run_and_release(self) -> None:
         try:
-            self._code = self.supervise()
+            self._exit_code = self.supervise()
         except OSError as error:  # the viewer shows the end of this log
             self.log(f"the supervision has ended: {error}")
         finally:
@@ -114,7 +114,7 @@ class GuestSupervisor(Supervision[Service]):
         """Ask the command's coordinator or agent to serve this run too, and pass it the log to write to."""
         with open_log(child.log) as log:
             try:
-                child.connection = child.connection or guests.connect(self._command, child.name)
+                child.connection = child.connection or guests.connect(self._command_folder, child.name)
                 offer = guests.Offer(str(self.folder.root), self._variables, self.port)
                 guests.send(child.connection, asdict(offer), [log.fileno()])
                 child.pid = console.peer_pid(child.connection)

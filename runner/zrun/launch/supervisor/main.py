@@ -80,7 +80,7 @@ class Supervisor(Supervision[Child]):
 
     def run(self) -> int:
         """Return 0 when the job is final, or 1 if a program cannot be kept running."""
-        self._listen()
+        self._install_signal_handlers()
         become_subreaper()  # the job's orphans become our children, so that `end` can find them
         self._take_over()
         return self.supervise()
@@ -90,7 +90,7 @@ class Supervisor(Supervision[Child]):
 
     # --- events
 
-    def _listen(self) -> None:
+    def _install_signal_handlers(self) -> None:
         """Handle SIGTERM by preempting or stopping the job.
 
         Signals meant for the viewer get empty handlers, because ranks would inherit SIG_IGN.
@@ -135,7 +135,7 @@ class Supervisor(Supervision[Child]):
             self.port = urlsplit(read_coordinator(self.folder)["address"]).port or 0
             self._write_state()
 
-    def _wake_children(self, now: float) -> None:
+    def _continue_stopped_children(self, now: float) -> None:
         running = [Proc(child.pid, child.started) for child in self.children if child.pid]
         for process in self._waker.look(running, now):
             log(f"continued process {process.pid}, which had been stopped for a minute")
@@ -171,7 +171,7 @@ class Supervisor(Supervision[Child]):
             until = min(until, self._lost_nodes.due)
 
         now = time.monotonic()
-        self._wake_children(now)
+        self._continue_stopped_children(now)
         deadlines = [until, self._waker.due]
         if self.preempt_due is not None:
             deadlines.append(self.preempt_due)

@@ -24,7 +24,10 @@ from zrun.launch.supervisor.waking import Waker
 POLL_S: Final = 0.5
 PAUSE_S: Final = 2.0
 """The wait before a replacement. A user who kills the job's processes one by one has this long to kill the rest."""
+_MAX_FAILED_STARTS: Final = NEVER_CAME_UP
+"""How many replacements in a row may die early. A supervisor has the same limit for its own children."""
 _LISTED_WITHIN_LOOKS: Final = 5
+_LISTING_POLL_S: Final = 2.0
 
 
 class SupervisorWatch:
@@ -49,14 +52,14 @@ class SupervisorWatch:
         for _ in range(_LISTED_WITHIN_LOOKS):  # a supervisor lists a child just after its start
             if self._is_listed():
                 break
-            time.sleep(PAUSE_S)
+            time.sleep(_LISTING_POLL_S)
         else:
             return  # this process is no supervisor's child: it was started by hand, through srun or over ssh
 
         while True:
             self._wait_for_end()
             # Once several replacements in a row have died early, wait much longer before the next.
-            time.sleep(PAUSE_S if self._tries < NEVER_CAME_UP else crash_loop.STABLE_S)
+            time.sleep(PAUSE_S if self._tries < _MAX_FAILED_STARTS else crash_loop.STABLE_S)
             self._started = [process for process in self._started if process.poll() is None]
             has_given_up = bool(read_supervisor(self._folder)["failed"])
             # Do nothing if the supervisor has ended on purpose, or if a replacement is starting or holds the lock.
@@ -80,7 +83,7 @@ class SupervisorWatch:
 
     def _replace(self) -> None:
         """Start a supervisor. If too many have died early, and only the coordinator is left, end that instead."""
-        if self._tries >= NEVER_CAME_UP and list(living_children(self._folder)) == ["coordinator"]:
+        if self._tries >= _MAX_FAILED_STARTS and list(living_children(self._folder)) == ["coordinator"]:
             os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
             return
 

@@ -27,7 +27,7 @@ PAUSE_S: Final = (0.5, 30.0)
 """The shortest and the longest pause before a restart."""
 LIVED_S: Final = 30.0
 """If an agent has lived this long, its restart gets the shortest pause again."""
-FINAL: Final = frozenset({Exit.DONE, Exit.WRONG_USE})
+FINAL_CODES: Final = frozenset({Exit.DONE, Exit.WRONG_USE})
 """Exit codes that a restart would only repeat: dismissed, or an incompatible zrun."""
 REFUSED_S: Final = 300.0
 """Retry delay when the coordinator rejects an agent because the one from a broken connection is still running."""
@@ -68,7 +68,7 @@ class Host:
         self.process = None
         lived_s = now - self.born
         backoff_s = self.restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
-        self.over = code in FINAL or self.restarts.exhausted
+        self.over = code in FINAL_CODES or self.restarts.exhausted
         pause_s = REFUSED_S if code == Exit.NOT_ALLOWED else backoff_s
         self.not_before = now + pause_s
         log(f"ssh ended with {code}" + ("" if self.over else f", retrying in {pause_s:g} s"), self.name)

@@ -31,7 +31,7 @@ SHORT_S: Final = 5.0
 """An exit within this time of the start counts as a failed start."""
 NEVER_CAME_UP: Final = 5
 """Give up after this many failed starts of a program that never came up."""
-FLAPPING: Final = crash_loop.LIMIT
+_MAX_SHORT_LIVES: Final = crash_loop.LIMIT
 """The same limit for a program that did come up. Not applied to the coordinator while ranks are running."""
 AGENT_LEAVES_S: Final = 10.0
 """How long the agent gets to exit at the end, and how long it is not restarted after a deliberate exit."""
@@ -196,7 +196,7 @@ class Supervision(ABC, Generic[C]):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
 
-        limit = FLAPPING if child.name in self.came_up else NEVER_CAME_UP
+        limit = _MAX_SHORT_LIVES if child.name in self.came_up else NEVER_CAME_UP
         if not self.failed and not self._final():
             looping = child.restarts.streak >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
             cause = crash_loop.last_message(child.log) or f"exit code {code}"

@@ -39,7 +39,9 @@ _LAUNCHERS: Final = frozenset(
 """The programs with which `run` may not begin."""
 _UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
 """The launchers that may stay in a suggested command, because zrun translates them."""
-_MODULES: Final = frozenset({"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"})
+_LAUNCHER_MODULES: Final = frozenset(
+    {"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"}
+)
 """The modules that are launchers, so that `-m` with one of them does not name the user's script."""
 
 
@@ -135,7 +137,7 @@ def validate_command(words: list[str]) -> list[str]:
     if first == "-m":
         if len(words) < 2 or words[1].startswith("-"):
             raise Wrong("-m without a module", "-m train.main --config configs/7b.yaml")
-        if words[1] == "torch.distributed.launcher":  # zrun supports the other two of _MODULES
+        if words[1] == "torch.distributed.launcher":  # zrun supports the other two of _LAUNCHER_MODULES
             raise Wrong(f"run starts {quoted(words[1])}, but zrun starts the workers itself", _suggest_command(words))
         if "/" in words[1]:
             module = words[1].removesuffix(".py").strip("./").replace("/", ".")
@@ -156,7 +158,9 @@ def validate_command(words: list[str]) -> list[str]:
 def _suggest_command(words: list[str]) -> str:
     """Suggest a `run` value without another launcher, and say where the launcher's options go."""
     for index, word in enumerate(words[1:], start=1):
-        starts_module = word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES
+        starts_module = (
+            word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _LAUNCHER_MODULES
+        )
         if word.endswith(".py") or starts_module or word in _UNDERSTOOD:
             line = f"run: {shlex.join(['-m', *words[index + 1 :]] if starts_module else words[index:])}"
             dropped = shlex.join(option for option in words[1:index] if not option.startswith("python"))

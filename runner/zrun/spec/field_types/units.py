@@ -58,7 +58,7 @@ _GROUPED: Final = re.compile(r"[1-9][0-9]{0,2}([,'\s])[0-9]{3}(?:\1[0-9]{3}){0,5
 """A number with separators between its thousands."""
 _PART: Final = re.compile(rf"({NUMBER})\s*([A-Za-zµ]*)")
 """A number and its unit."""
-_WHOLE: Final = re.compile(rf"(?>{NUMBER}\s*[A-Za-zµ]+,?\s*(?:and\s+)?){{1,8}}")
+_DURATION_PARTS: Final = re.compile(rf"(?>{NUMBER}\s*[A-Za-zµ]+,?\s*(?:and\s+)?){{1,8}}")
 """A duration of up to eight such parts, as in `1h and 30m`."""
 _STEP_UNIT: Final = re.compile(r"(?:step|iter|iteration|update)s?$", re.IGNORECASE)
 _SLURM: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,6}):([0-9]{2}):([0-9]{2})")
@@ -93,7 +93,7 @@ def duration_s(text: str) -> float:
     if clock := _SLURM_DAYS.fullmatch(text):
         return _clock_s(text, *clock.groups(), None)  # this form has no seconds
 
-    parts = _PART.findall(text) if _WHOLE.fullmatch(text) else []  # pairs of number and unit
+    parts = _PART.findall(text) if _DURATION_PARTS.fullmatch(text) else []  # pairs of number and unit
     if len(parts) == 1 and parts[0][1] == "M":
         raise Wrong(f"the M in {quoted(text)} could mean minutes, months or million", f"{parts[0][0]}m for minutes")
     if text == "0" or (parts and all(unit.lower() in _SECONDS_BY_NAME for _, unit in parts)):

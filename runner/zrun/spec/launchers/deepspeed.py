@@ -31,10 +31,11 @@ _DEFAULT_HOSTFILE: Final = Path("/job/hostfile")
 
 PARSER: Final = OptionParser(
     "deepspeed",
+    # All options:
     (*_RESOURCES, *_PROGRAM, *_IGNORED, *_REFUSED),
-    # The options without a value, and then the short options.
+    # The options without a value:
     (*_PROGRAM, "no-ssh", "no-ssh-check", "force-multi", "quiet", "save-pid", "bind-cores-to-rank", "elastic-training"),
-    {"-H": "hostfile", "-i": "include", "-e": "exclude", "-q": "quiet"},
+    short={"-H": "hostfile", "-i": "include", "-e": "exclude", "-q": "quiet"},
 )
 
 Slots = dict[str, list[int]]

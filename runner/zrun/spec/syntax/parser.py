@@ -122,9 +122,9 @@ class _Builder:
                 self._alias(event, span)
             case ScalarEvent():
                 self._check_tag(event, span)
-                node = Scalar(span, event.value, event.style is not None)  # any style but plain counts as quoted
-                self._register(event.anchor, node, 1)
-                self._place(node, 1)
+                node = Scalar(span, event.value, quoted=event.style is not None)  # block styles count too
+                self._register(event.anchor, node, weight=1)
+                self._place(node, weight=1)
             case MappingStartEvent() | SequenceStartEvent():
                 self._check_tag(event, span)
                 if len(self._stack) >= MAX_DEPTH:
