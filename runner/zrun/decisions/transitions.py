@@ -80,6 +80,7 @@ _FAULT: Final = {
     Stage.RENEWING: "a restart is requested",
     Stage.SUCCEEDED: "every node reports finished",
 }
+"""The transitions that every stage in TRAINING has."""
 _PERSIST: Final = {Stage.PERSISTING: "the job would end, but a snapshot is newer than every checkpoint"}
 
 TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
@@ -148,6 +149,7 @@ TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
     Stage.STOPPED: {Stage.WAITING: "resume"},
     Stage.PREEMPTED: {Stage.WAITING: "resume"},
 }
+"""For each stage, the stages that may follow it, each with its condition in words."""
 
 
 class IllegalTransitionError(Exception):

@@ -22,8 +22,10 @@ from zrun.spec.job import JobSpec
 
 _SLOWER_BY: Final = 0.03
 _SLOWER_BY_S: Final = 0.0005
-"""A step counts as slower if it exceeds both margins, twice."""
+"""A step counts as slower only if it exceeds both the relative and the absolute margin, also in a repeated run."""
 _SLOW_PINNING_S_PER_GIB: Final = 2.0
+
+# The remedies that are shown with a failed check.
 _NO_DEVICE_CALLS: Final = "--set disable_hooks=gpu keeps zrun from calling into the GPU's driver"
 _NO_HOOKS: Final = f"{_NO_DEVICE_CALLS}; --set disable_hooks=all removes its other hooks too"
 _NO_PINNING: Final = "--set disable_hooks=pinning copies the state to pageable memory instead"
@@ -65,7 +67,9 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
         return
 
     pins = _is_on(runs.spec, "pinning")
+    # The mode "pin" is a plain run that also tries to pin host memory; see `_judge_pinning`.
     plain = runs.under_zrun(gpus, "pin" if pins else "plain")
+    # Weights can be compared only if two runs under torchrun agree. That is assumed until a repeat disproves it.
     repeatable = True
     if not plain.ranks:
         yield CheckResult("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
@@ -81,6 +85,7 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
 
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
+    # The faults hit the last rank.
     yield from _judge_faults(session, faults, gpus - 1)
     if session.ranks:
         yield _judge_overlap(runs.spec, session)
@@ -205,11 +210,11 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
     }
     attempts = {attempt["attempt"]: attempt for attempt in session.verdict.get("attempts", ())}
 
-    for number, (fault, (description, expected_class, way_out, why_not)) in enumerate(_FAULTS.items(), 1):
+    for number, (fault, (description, expected_class, way_out, skip_reason)) in enumerate(_FAULTS.items(), 1):
         incident = incidents.get(number)
         resumed = attempts.get(number + 1, {}).get("resumed_from")
         if fault not in faults:
-            yield _skipped(fault, f"{description}, because {why_not}")
+            yield _skipped(fault, f"{description}, because {skip_reason}")
         elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
             yield _skipped(fault, f"{description}, because the job did not get that far")
         elif incident is None or (incident["class"], incident["ranks"]) != (expected_class, [rank]):
@@ -219,6 +224,7 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
                 report = f"not reported: {session.error or 'it ended'}"
             yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {report}", way_out)
         elif not resumed or (number == len(faults) and not session.ranks):
+            # The next attempt has not resumed, or the training has not finished after the last fault.
             yield CheckResult(
                 fault, Severity.PROBLEM, f"no recovery from {description}: {session.error}", _PLAIN_RESTART
             )
@@ -255,6 +261,10 @@ def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> CheckRes
                 text = f"rank {rank} has a context on GPU {extra[0]}, which it does not have under torchrun"
                 return CheckResult("contexts", Severity.PROBLEM, text, _NO_DEVICE_CALLS)
 
-    single = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
-    text = "each GPU has one context" if single else "zrun adds no context to those that exist under torchrun"
+    has_one_context_each = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
+    text = (
+        "each GPU has one context"
+        if has_one_context_each
+        else "zrun adds no context to those that exist under torchrun"
+    )
     return CheckResult("contexts", Severity.OK, text)

@@ -21,21 +21,24 @@ def check_collective_timeout(watchdog: Watchdog, limits: Sequence[Limit], patien
             f"of {format_seconds(timeout_s)}, which fires first. Remove or raise the script's timeout"
         )
 
-    late = [limit for limit in limits if _should_warn(watchdog, limit) and limit.seconds + patience_s >= timeout_s]
-    if not late:
+    # zrun ends a hang once a phase's limit and then the patience have run out.
+    late_limits = [
+        limit for limit in limits if _should_warn(watchdog, limit) and limit.seconds + patience_s >= timeout_s
+    ]
+    if not late_limits:
         return ""
 
-    longest = max(late, key=lambda limit: limit.seconds)
-    listed = "; ".join(f"{limit.name} {format_seconds(limit.seconds)} ({limit.source})" for limit in late)
-    patience = "watchdog.patience" if watchdog.patience_s is not None else "watchdog.patience: auto"
-    least = format_seconds(round(longest.seconds + patience_s + 30.0))
+    longest = max(late_limits, key=lambda limit: limit.seconds)
+    listed = "; ".join(f"{limit.name} {format_seconds(limit.seconds)} ({limit.source})" for limit in late_limits)
+    patience_setting = "watchdog.patience" if watchdog.patience_s is not None else "watchdog.patience: auto"
+    suggested_timeout = format_seconds(round(longest.seconds + patience_s + 30.0))
     return (
         f"the script's collective timeout of {format_seconds(timeout_s)} fires before zrun would "
         f"end a hang: {listed}, plus "
-        f"{format_seconds(patience_s)} of patience ({patience}). A hang would look like a crash of "
+        f"{format_seconds(patience_s)} of patience ({patience_setting}). A hang would look like a crash of "
         f"the waiting ranks. Keep "
         f"limit + patience < collective timeout: lower watchdog.{longest.name} or watchdog.patience, or use "
-        f"init_process_group(timeout=timedelta(seconds={least.removesuffix(' s')}))"
+        f"init_process_group(timeout=timedelta(seconds={suggested_timeout.removesuffix(' s')}))"
     )
 
 
@@ -44,19 +47,20 @@ def check_job_timeouts(spec: JobSpec) -> list[str]:
     watchdog = spec.watchdog
     warnings = []
 
-    step = watchdog.step_s
-    first = watchdog.first_step_s
-    if step is not None and first is not None and step > first:
+    step_s = watchdog.step_s
+    first_step_s = watchdog.first_step_s
+    if step_s is not None and first_step_s is not None and step_s > first_step_s:
         warnings.append(
-            f"watchdog.step ({format_seconds(step)}) is longer than watchdog.first_step "
-            f"({format_seconds(first)}), which also "
+            f"watchdog.step ({format_seconds(step_s)}) is longer than watchdog.first_step "
+            f"({format_seconds(first_step_s)}), which also "
             "includes compilation and allocation; set step <= first_step"
         )
 
-    if step is not None and watchdog.min_step_s > step and watchdog.min_step_s != Watchdog().min_step_s:
+    # Here and below, a setting that still has its default value gets no warning.
+    if step_s is not None and watchdog.min_step_s > step_s and watchdog.min_step_s != Watchdog().min_step_s:
         warnings.append(
             f"watchdog.min_step ({format_seconds(watchdog.min_step_s)}) has no effect when "
-            f"watchdog.step ({format_seconds(step)}) "
+            f"watchdog.step ({format_seconds(step_s)}) "
             "is set; remove one of them"
         )
 
@@ -82,7 +86,7 @@ def check_job_timeouts(spec: JobSpec) -> list[str]:
 def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
     """Return the timeouts that the job file sets to a value other than the default."""
     defaults = Watchdog()
-    named = {
+    values_and_defaults = {
         "setup": (watchdog.setup_s, defaults.setup_s),
         "first_step": (watchdog.first_step_s, defaults.first_step_s),
         "step": (watchdog.step_s, None),
@@ -90,12 +94,17 @@ def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
         "save": (watchdog.save_s, defaults.save_s),
         "patience": (watchdog.patience_s, None),
     }
-    timeouts = [(name, value) for name, (value, default) in named.items() if value is not None and value != default]
+    timeouts = [
+        (name, value)
+        for name, (value, default) in values_and_defaults.items()
+        if value is not None and value != default
+    ]
     return timeouts + [(f"phases.{name}", seconds) for name, seconds in watchdog.phases_s.items()]
 
 
 def _should_warn(watchdog: Watchdog, limit: Limit) -> bool:
     """Return whether to warn about a limit. Known step limits and explicit limits count; defaults do not."""
-    stated = {name.removeprefix("phases.") for name, _ in _explicit_timeouts(watchdog)} - {"setup", "patience"}
-    learned = limit.name == "step" and limit.source.startswith(("learned:", "watchdog."))
-    return limit.name in stated or learned
+    explicit_names = {name.removeprefix("phases.") for name, _ in _explicit_timeouts(watchdog)} - {"setup", "patience"}
+    # Until steps have been timed, the step limit is only a stand-in, whose `source` begins in another way.
+    is_known_step_limit = limit.name == "step" and limit.source.startswith(("learned:", "watchdog."))
+    return limit.name in explicit_names or is_known_step_limit

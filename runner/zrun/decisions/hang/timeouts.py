@@ -13,6 +13,7 @@ from zrun.spec.job import Watchdog
 FACTOR: Final = 5.0
 """A learned timeout is this multiple of the recent maximum."""
 CEILING_S: Final = 600.0
+"""The cap on a learned step timeout, unless the steps themselves come close to it."""
 WARM_UP: Final = 3
 """The number of initial steps that are atypical because they compile, allocate and fill caches."""
 WARM_FLOOR_S: Final = 8.0
@@ -67,10 +68,16 @@ class Limits:
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:
         before = learned or LearnedTimings()
         self._watchdog = watchdog
+
+        # The previous attempt's longest ordinary step and longest warm-up step.
         self._before_s = before.step_s
         self._before_warm_s = before.warm_s
+
+        # This attempt's durations: of step 1, of the longest other warm-up step, and of recent ordinary steps.
         self._first_s = self._warm_s = 0.0
         self._steps: deque[float] = deque(maxlen=_RECENT)
+
+        # These accumulate over all attempts.
         self._phases = dict(before.phases_s)
         self._pauses = list(before.pauses_s)
 
@@ -95,6 +102,7 @@ class Limits:
         self._pauses = [*self._pauses, seconds][-8:]
 
     def learned(self) -> LearnedTimings:
+        """Return the timings to pass to the next attempt."""
         return LearnedTimings(
             self._recent_step(), max(self._warm_s, self._before_warm_s), dict(self._phases), tuple(self._pauses)
         )
@@ -127,9 +135,12 @@ class Limits:
             self.of(phase) for phase in (Phase.SETUP, Phase.FIRST_STEP, Phase.STEP, Phase.EVAL, Phase.SAVE, Phase.EXIT)
         ]
         configured_s = self._watchdog.phases_s
-        own = sorted({name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*configured_s, ""})
+        learned_names = sorted(
+            {name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*configured_s, ""}
+        )
         rows += [Limit(name, seconds, "watchdog.phases") for name, seconds in configured_s.items()]
-        return rows + [self.of(Phase.OWN, own=name) for name in own] + [self.of(Phase.OWN)]
+        # The last row, which has no phase name, stands for the custom phases that have not been seen yet.
+        return rows + [self.of(Phase.OWN, own=name) for name in learned_names] + [self.of(Phase.OWN)]
 
     def _recent_step(self) -> float:
         return max(self._steps, default=self._before_s)
@@ -145,6 +156,7 @@ class Limits:
 
         slowest = self._recent_step()
         seconds = _scale_and_clamp(slowest, floor)
+        # The three results differ only in their explanation of which bound has decided.
         if seconds == watchdog.min_step_s:
             return Limit("step", seconds, f"watchdog.min_step; recent steps took at most {format_seconds(slowest)}")
         if seconds == floor:
@@ -158,15 +170,16 @@ class Limits:
         ceiling = _configured_limit("first_step", self._watchdog.first_step_s).seconds
         if self._before_s:
             slowest = max(self._before_s, self._before_warm_s)
-            least = WARM_FLOOR_S
+            early_floor = WARM_FLOOR_S
             source = "an earlier attempt"
         elif self._first_s or self._warm_s:
+            # Step 1 is usually by far the slowest, so it counts only while the warm-up lasts.
             slowest = max(self._first_s, self._warm_s) if warm else self._warm_s
             source = "the first steps"
-            least = FIRST_FLOOR_S if warm else WARM_FLOOR_S
+            early_floor = FIRST_FLOOR_S if warm else WARM_FLOOR_S
         else:
             return Limit("step", ceiling, f"same as first_step until {WARM_UP} steps have completed")
-        return Limit("step", min(ceiling, _scale_and_clamp(slowest, max(floor, least))), f"learned from {source}")
+        return Limit("step", min(ceiling, _scale_and_clamp(slowest, max(floor, early_floor))), f"learned from {source}")
 
     def _pause_floor(self) -> float:
         """Return a minimum timeout that covers recurring pauses. A single pause may be a fluke and is ignored."""

@@ -53,6 +53,7 @@ class WaitCause:
     kind: str
     culprits: tuple[int, ...]
     because: tuple[str, ...]
+    """The evidence, as lines for the user."""
     certain: bool = False
     """In a deadlock or mismatch, every culprit is blocked until the others arrive."""
     sides: tuple[int, ...] = ()
@@ -80,14 +81,14 @@ class _WaitGraph:
     def reached(self, start: "_Position") -> frozenset[int]:
         """Return all ranks that this position waits for, directly or transitively."""
         ranks: set[int] = set()
-        known = {start}
-        ahead = [start]
-        while ahead:
-            new_ranks = set(self.behind[ahead.pop()]) - ranks
+        visited = {start}
+        to_visit = [start]
+        while to_visit:
+            new_ranks = set(self.behind[to_visit.pop()]) - ranks
             ranks |= new_ranks
-            further = {self.place[rank] for rank in new_ranks if rank in self.place} - known
-            known |= further
-            ahead += further
+            further = {self.place[rank] for rank in new_ranks if rank in self.place} - visited
+            visited |= further
+            to_visit += further
         return frozenset(ranks)
 
 
@@ -102,25 +103,27 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     if not inside:
         return _find_overtaken(standings)
 
-    reached = {place: waits.reached(place) for place in waits.behind}
+    awaited_ranks = {place: waits.reached(place) for place in waits.behind}
     # The chains of waits end at the ranks that wait for nobody.
-    ends = sorted({rank for ranks in reached.values() for rank in ranks if not waits.awaited_by(rank)})
-    outside = tuple(rank for rank in ends if rank not in inside)
+    chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not waits.awaited_by(rank)})
+    outside = tuple(rank for rank in chain_ends if rank not in inside)
     mismatch = _prove_mismatch(standings)
     # A rank that has yet to arrive may be saving, so the proof waits for it.
     if mismatch is not None and set(outside) <= set(mismatch.culprits):
         return mismatch
 
+    # No collective lacks a member, and yet they do not finish.
     if not any(waits.behind.values()):
         stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
         return _find_contradiction(inside, standings) or stall
     if outside:
         return WaitCause("not-arrived", outside, _describe_waits(outside, waits))
-    if cycle := _find_cycles(waits, reached):
+    if cycle := _find_cycles(waits, awaited_ranks):
         certain = all(inside[rank].blocking for rank in cycle)
         sides = _one_of_each(_group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group)))
         return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain, sides)
-    return WaitCause("behind", tuple(ends), _describe_waits(tuple(ends), waits))
+    # The chains end at ranks that are stuck in another collective, which all of its members have entered.
+    return WaitCause("behind", tuple(chain_ends), _describe_waits(tuple(chain_ends), waits))
 
 
 def _build_graph(standings: Standings) -> _WaitGraph:
@@ -131,13 +134,14 @@ def _build_graph(standings: Standings) -> _WaitGraph:
     }
     place = {rank: (position.group, position.sequence) for rank, position in inside.items()}
 
+    # For each group, the (rank, newest sequence number) of its members.
     members: dict[int, list[tuple[int, int]]] = {}
     for rank, positions in sorted(standings.items()):
         for position in positions:
             members.setdefault(position.group, []).append((rank, position.sequence))
 
     behind = {
-        (group, sequence): tuple(rank for rank, reached in members.get(group, ()) if reached < sequence)
+        (group, sequence): tuple(rank for rank, newest in members.get(group, ()) if newest < sequence)
         for group, sequence in sorted(set(place.values()))
     }
     return _WaitGraph(inside, place, behind)
@@ -161,8 +165,10 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
                 other for other, position in inside.items() if (position.group, position.sequence) == (group, sequence)
             ]
             involved |= {*ranks_past, *ranks_inside}
-            left = f"{format_ranks(ranks_inside)} still in {op} #{sequence}, which {format_ranks(ranks_past)} left"
-            because.append(f"{left}: the evidence is inconsistent")
+            contradiction = (
+                f"{format_ranks(ranks_inside)} still in {op} #{sequence}, which {format_ranks(ranks_past)} left"
+            )
+            because.append(f"{contradiction}: the evidence is inconsistent")
     return WaitCause("inconclusive", tuple(sorted(involved)), tuple(because)) if involved else None
 
 
@@ -187,6 +193,7 @@ def _waits_in(positions: Sequence[GroupPosition]) -> GroupPosition | None:
 
 
 def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
+    """Return one mapping from rank to position for each process group."""
     groups: dict[int, dict[int, GroupPosition]] = {}
     for rank, positions in sorted(standings.items()):
         for position in positions:
@@ -200,14 +207,15 @@ def _prove_mismatch(standings: Standings) -> WaitCause | None:
     A difference proves a hang only if it is awaited: some party is blocked, or no party has overtaken its collective.
     """
     for members in _by_group(standings):
-        reached = min(position.sequence for position in members.values())
+        reached_by_all = min(position.sequence for position in members.values())
         oldest = {
             rank: position.first_unfinished for rank, position in members.items() if position.inside or position.oldest
         }
         newest = {rank: position for rank, position in members.items() if position.inside}
+        # A rank may have several collectives in flight, of which only the oldest and the newest are known.
         for pending in (oldest, newest):
             mismatch = find_mismatch(
-                {rank: position for rank, position in pending.items() if position.sequence <= reached}
+                {rank: position for rank, position in pending.items() if position.sequence <= reached_by_all}
             )
             parties = [members[rank] for rank in mismatch.culprits] if mismatch is not None else []
             is_awaited = any(position.blocking for position in parties) or all(position.inside for position in parties)
@@ -252,6 +260,7 @@ def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
             positions.setdefault(position.sequence, {})[rank] = position
 
     for sequence, at_sequence in sorted(positions.items()):
+        # Each is a split into parties, such as {"all_reduce": [0, 1], "broadcast": [2]}.
         kinds = _group_by(at_sequence, lambda position: position.op)
         sizes = _group_by(at_sequence, lambda position: f"{position.bytes} bytes")
         if len(kinds) > 1:

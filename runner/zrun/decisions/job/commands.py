@@ -73,6 +73,7 @@ def handle_command(context: EventContext, command: Command) -> None:
             _skip_final_save(context, str(command.options.get("why")))
         case "relaunched":
             handle_relaunch(context)
+        # The scheduler has killed the nodes that have not reconnected, so their leases need not run out.
         case "fenced":
             for node in fence_stale_nodes(context):
                 handle_node_lost(context, node)
@@ -94,8 +95,10 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
+    # The hold is 0 unless the script's next save is due within half of the time that is left.
     hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
     if not context.job.over:
+        # The nodes may vanish at this deadline. A second preemption can only bring it forward.
         context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
     _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
 
@@ -115,6 +118,7 @@ def _skip_final_save(context: EventContext, why: str) -> None:
     """Kill the ranks, which leaves the rest of the time for writing their snapshot (persist.py)."""
     job = context.job
     request = job.pending_stop
+    # Once a node has reached the stop step, the save has begun and is left to finish.
     if job.stage is not Stage.STOPPING or request is None or any(node.stopped_at is not None for node in members(job)):
         return
     job.pending_stop = replace(request.as_kill(), why=f"{request.why}; {why}")
@@ -142,6 +146,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
         if node.leaving_in_s >= context.spec.preempt.grace_s - GUARD_S:  # that is our own limit, not the scheduler's
             why = f"{node.name} was told to shut down{detail}"
+        # While the job waits for an outage to end, it has no workers whose exit would lead to another decision.
         all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
         if len(job.current.assignments) == 1 or all_leave or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
@@ -197,8 +202,8 @@ def _cancel_fault_timers(context: EventContext) -> None:
     """Cancel the fault timers, except the patience timer for a rank that is suspected to hang."""
     context.cancel_timers(BUSY, SETTLE)
     incident = context.job.open_incident
-    saves = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
-    if saves and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
+    stop_will_save = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
+    if stop_will_save and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
         _start_patience_timer(context)
     else:
         context.cancel_timers(PATIENCE)
@@ -210,6 +215,7 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.over:
         context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
         return
+    # The job is already ending, and only writes its snapshot. Nothing but `zrun stop --now` interrupts that.
     if job.stage is Stage.PERSISTING:
         if request.by_force:
             persist.give_up(context, request.why)
@@ -221,6 +227,7 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
         _merge_stop_requests(context, job.pending_stop, request)
         return
+    # Ranks that have failed or are being killed cannot reach a common step at which to save.
     has_failed = job.stage in {Stage.SETTLING, Stage.ENDING}
     is_killing = job.pending_stop is not None and job.pending_stop.how is End.KILL
     if has_failed or is_killing:
@@ -230,15 +237,16 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
 
-    held = ""
+    hold_remark = ""
     # A script that `obeys` saves when zrun asks it to.
     saves_on_request = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
     if request.hold_s >= 1 and not saves_on_request:
-        held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
-    context.transition(Stage.STOPPING, request.why + held)
+        hold_remark = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
+    context.transition(Stage.STOPPING, request.why + hold_remark)
 
 
 def _stop_immediately(context: EventContext, request: PendingStop) -> None:
+    """End a job that has no workers. Unless the stop is forced, its newest snapshot is written to disk first."""
     job = context.job
     job.timed_out = request.timed_out
     newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
@@ -296,6 +304,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
         return
 
     begin_from = _resume_from(context.spec, before, command)
+    # If zrun has skipped a step for bad data, and the cause was a bug, go back before that step.
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
     if begin_from or job.over:
         # The requested starting point stays in effect until this launch commits a checkpoint.
@@ -304,6 +313,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     if begin_from and begin_from != "auto":  # steps repeated from that checkpoint count as progress
         job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
 
+    # A resume gives another chance to the nodes that the job has been avoiding.
     for node in job.nodes.values():
         node.unfit = node.excluded = ""
     if job.stage in TRAINING:
@@ -348,5 +358,6 @@ def _save(context: EventContext, who: str) -> None:
     if job.stage is not Stage.RUNNING:
         context.record("command-ignored", what="save", why=f"nothing to save while {job.stage}")
         return
+    # The counter is part of each node's order, so raising it is what requests the save.
     job.save += 1
     context.record("save-asked", number=job.save, who=who)

@@ -23,6 +23,7 @@ class EventContext:
         self.now = now
         self.actions: list[Action] = []
         self._history = history
+        """The latest events and transitions, for the message of an IllegalTransitionError."""
 
     @property
     def spec(self) -> JobSpec:
@@ -41,7 +42,7 @@ class EventContext:
         self.job.reason = reason
 
     def attribute_time(self, stage: Stage) -> None:
-        """Attribute the time since the last transition or the last call to `stage`."""
+        """Add the time since `job.stage_since` to the total of `stage`, and start the next interval now."""
         self.job.in_stage[stage] = self.job.in_stage.get(stage, 0.0) + self.now - self.job.stage_since
         self.job.stage_since = self.now
 
@@ -65,9 +66,9 @@ class EventContext:
 
     def open_incident(self, fault: FaultClass, headline: str, *, suspicion: bool = False) -> Incident:
         """Open an incident, first closing any earlier one from which the job has not recovered."""
-        before = self.job.open_incident
+        previous_incident = self.job.open_incident
         number = len(self.job.incidents) + 1
-        if before is not None:
+        if previous_incident is not None:
             how = "stalled" if suspicion else "also failed"  # perhaps after steps that no report has shown yet
             self.close_incident(f"attempt {self.job.attempt} {how}: see incident {number}")
         incident = Incident(number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
@@ -76,6 +77,7 @@ class EventContext:
         return incident
 
     def update_incident(self, incident: Incident) -> None:
+        """Tell the coordinator that the caller has changed this incident, so that it stores the new version."""
         self.actions.append(UpdateIncident(incident.number, self.number))
 
     def close_incident(self, resolution: str) -> Incident | None:

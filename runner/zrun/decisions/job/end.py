@@ -75,6 +75,7 @@ def advance_ending(context: EventContext) -> None:
     _close_attempt(context, attempt, "fault", incident)
     if incident.verdict is None:
         update_verdict(context)
+    # If the user has launched the job again since the fault, it restarts at once, whatever was decided.
     decision = restart_for_launch(job, attempt, decide(job, attempt, incident))
     _apply_decision(context, attempt, incident, decision)
 
@@ -89,6 +90,7 @@ def advance_stopping(context: EventContext) -> None:
     if not all_down(job):
         return
 
+    # The open incident may be an earlier attempt's, or only a suspected hang. Neither has ended this attempt.
     incident = job.open_incident
     own_incident = None
     if incident is not None and incident.attempt == attempt.number and not incident.suspicion:
@@ -123,6 +125,7 @@ def advance_stopping(context: EventContext) -> None:
 
 
 def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outcome, incident: Incident | None) -> None:
+    """Record the attempt's end and its progress, and count its incident against the nodes that caused it."""
     attempt.outcome = outcome
     attempt.ended_at = context.now
     attempt.down = True
@@ -154,8 +157,10 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
 
     _count_batch_failure(context, attempt, incident)
+    # If ranks were moved off a suspect node and have failed in the same way, that node is taken back.
     check_failure_followed(context, verdict)
     if decision.restart:
+        # After an exception, the retry saves just before the step that has failed.
         job.spent.save_at = step_to_save(job, incident)  # before `charge` replaces the last failure's signature
     charge(job, attempt, verdict, decision)
     for node in decision.exclude:
@@ -169,8 +174,10 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if decision.quarantine and verdict.failure is not None:
         _quarantine_data(context, attempt, incident, decision.quarantine)
 
+    # In this range of steps, the retry waits for the GPU, so that a device error shows in the step that causes it.
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
+    # These nodes were new to the job, and could not start it.
     for node in decision.unfit:
         job.nodes[node].unfit = incident.headline
         context.actions.append(RecordNodeFault(node, incident.headline, context.number))
@@ -184,6 +191,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)
     context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")
+    # This does nothing unless several nodes have hung without an explanation.
     request_node_check(context, attempt, incident)
 
 
@@ -200,6 +208,7 @@ def _quarantine_data(
     if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
         incident.fault = FaultClass.POISON
     job.quarantined += entries
+    # The skip has not helped if an error with this signature comes again before this step is completed.
     job.spent.poison_frame = frame_of(job, failure)
     job.spent.poison_step = step_to_pass(job, failure, entries)
     job.spent.poison_attempt = attempt.number
@@ -224,6 +233,7 @@ def _clear_data_of_blame(context: EventContext, first: Incident) -> None:
     """Reclassify the incidents of an error that was taken for bad data, and has turned out to be a bug."""
     for incident in context.job.incidents[first.number - 1 :]:
         verdict = incident.verdict
+        # `same_as` is the error's signature. The verdict still has the class from before the data was blamed.
         if (
             incident.fault is FaultClass.POISON
             and verdict
@@ -235,6 +245,7 @@ def _clear_data_of_blame(context: EventContext, first: Incident) -> None:
 
 
 def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
+    """Add a strike against the batch on which the attempt has failed, if that batch can be the cause."""
     failure = incident.verdict.failure if incident.verdict is not None else None
     if (
         failure is not None
@@ -250,20 +261,24 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
 def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     """Describe the checkpoint that a later launch will resume from."""
     job = context.job
-    stops = [node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None]
-    late = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
+    stop_steps = [
+        node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None
+    ]
+    late_nodes = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
     failed_saves = [failure for failure in job.save_failures if failure["attempt"] == attempt.number]
-    if stops and not late and not any(failure["step"] >= min(stops) for failure in failed_saves):
-        return f"all ranks stopped after step {min(stops)} and saved it"
+    if stop_steps and not late_nodes and not any(failure["step"] >= min(stop_steps) for failure in failed_saves):
+        return f"all ranks stopped after step {min(stop_steps)} and saved it"
 
-    last = describe_saves(job)
+    saves = describe_saves(job)
     if failed_saves:
-        return f"the last save failed ({failed_saves[-1]['error']}), {last}"
-    if stops:
-        return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
-    was_expected = attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
-    if own_checkpoint_step(job) is not None or (was_expected and job.script_save is not None):
-        return f"no final checkpoint was saved, {last}"
+        return f"the last save failed ({failed_saves[-1]['error']}), {saves}"
+    if stop_steps:
+        return f"the ranks on {', '.join(late_nodes)} did not stop with the others at step {min(stop_steps)}, {saves}"
+    zrun_was_saving = (
+        attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
+    )
+    if own_checkpoint_step(job) is not None or (zrun_was_saving and job.script_save is not None):
+        return f"no final checkpoint was saved, {saves}"
     if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
-        return f"the script got SIG{job.pending_stop.signal}, and {last}"
-    return last
+        return f"the script got SIG{job.pending_stop.signal}, and {saves}"
+    return saves

@@ -33,14 +33,15 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
     if is_rolled_back(job, event.attempt, loss.step):
         return
 
+    # Other ranks and later attempts report the same divergence again. Only a lasting one after a recovery is news.
     if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
     elif loss.course is not None:
-        known = job.bad_losses[-1]
-        save = loss.course.save or (known.loss.course.save if known.loss.course else None)
-        followed = structs.replace(known.loss, course=structs.replace(loss.course, save=save))
-        job.bad_losses = [*job.bad_losses[:-1], replace(known, loss=followed, repeated_in=event.attempt)]
+        latest_record = job.bad_losses[-1]
+        healthy_save = loss.course.save or (latest_record.loss.course.save if latest_record.loss.course else None)
+        updated_loss = structs.replace(latest_record.loss, course=structs.replace(loss.course, save=healthy_save))
+        job.bad_losses = [*job.bad_losses[:-1], replace(latest_record, loss=updated_loss, repeated_in=event.attempt)]
 
 
 def roll_back(context: EventContext, command: Command) -> bool:
@@ -51,9 +52,12 @@ def roll_back(context: EventContext, command: Command) -> bool:
     if not isinstance(step, int) or step < 0:
         return False
 
-    added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
-    job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *added]))
-    _return_to(context, step, skipped=len(added))
+    # Each entry matches the batch with that ordinal, whatever its content.
+    new_skips = (
+        [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
+    )
+    job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *new_skips]))
+    _return_to(context, step, skipped=len(new_skips))
     return True
 
 
@@ -68,6 +72,7 @@ def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
     job.step_before_lifted = None
     if step is None or has_other_start or job.rollback_step is not None:
         return
+    # Without a later save, the resume repeats the skipped step anyway.
     if has_saved_after(job, step) and has_checkpoint_of(job, step):
         _return_to(context, step, skipped=0)
 
@@ -96,9 +101,9 @@ def check_rollback(job: Job, event: AttemptStarted) -> str:
     if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
         return ""
 
-    resumed = event.resumed_step or 0
+    resumed_step = event.resumed_step or 0
     # An earlier step is acceptable if the attempt has `skipped` checkpoints that it could not load.
-    if resumed == current.rollback_step or (resumed < current.rollback_step and event.skipped):
+    if resumed_step == current.rollback_step or (resumed_step < current.rollback_step and event.skipped):
         return ""
     job.rollback_step = None
-    return f"could not go back to step {current.rollback_step}, because the script resumed at step {resumed}"
+    return f"could not go back to step {current.rollback_step}, because the script resumed at step {resumed_step}"

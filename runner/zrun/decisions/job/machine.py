@@ -108,6 +108,7 @@ def grow(context: EventContext, step: int) -> None:
     spec = context.spec
     if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
         return
+    # Growing needs a step since the resume, permission to restart, and saved work that loads at another size.
     if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
         return
 
@@ -135,6 +136,7 @@ class JobMachine:
         self.job = Job(job)
         self._history: deque[str] = deque(maxlen=HISTORY_LINES)
         self._desired_state_key: DesiredStateKey | None = None
+        """What the nodes' orders were last derived from. While it is unchanged, most nodes need no new check."""
 
     def deadline(self) -> float:
         """Return the machine time at which `TimerFired` is due, or inf if no timer is set."""
@@ -149,20 +151,22 @@ class JobMachine:
         job = self.job
         self._history.append(f"{number} at {now:.3f} s, {job.stage}: {event}")
         context = EventContext(job, number, now, self._history)
-        before = (job.state, job.reason)
+        published_state = (job.state, job.reason)
 
         if job.spec is not None or isinstance(event, Submitted):
             stage_and_attempt = (job.stage, job.attempt)
-            heard = _dispatch(context, event)
-            routine = nodes.is_member(job, heard) and job.due > now
+            reporting_node = _dispatch(context, event)
+            is_only_member_report = nodes.is_member(job, reporting_node) and job.due > now
             _fire_timers(context)
             _advance(context)
-            if not routine or (job.stage, job.attempt) != stage_and_attempt:  # a member's report alone changes no spare
+            if (
+                not is_only_member_report or (job.stage, job.attempt) != stage_and_attempt
+            ):  # a member's report alone changes no spare
                 _update_spares(job)
-            negotiate_common_step(job, heard)
-            self._desired_state_key = send_desired_states(context, heard, self._desired_state_key)
+            negotiate_common_step(job, reporting_node)
+            self._desired_state_key = send_desired_states(context, reporting_node, self._desired_state_key)
 
-        if (job.state, job.reason) != before:
+        if (job.state, job.reason) != published_state:
             context.actions.append(PublishState(job.state, job.reason, number))
         return context.actions
 
@@ -184,6 +188,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             faults.handle_leases_extended(context, event)
 
         case RankEnded():
+            # Failures from an older agent or journal are first converted to today's form.
             faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
         case AttemptStarted():
             start.handle_attempt_started(context, event)
@@ -198,6 +203,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
                 grow(context, event.step)
         case ScriptSaved():
             handle_script_save(context, event)
+            # Growing needs a final save, and only a script that `obeys` saves when zrun asks.
             if event.attempt == context.job.attempt and event.save.obeys:
                 grow(context, event.save.step)
         case CheckpointsPruned():
@@ -215,6 +221,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             handle_finding(context, event)
 
         case Suspected():
+            # During a stop or restart, a hang only decides whether the ranks can still save.
             if context.job.stage in LEAVING:
                 commands.handle_suspicion(context, event)
             else:
@@ -232,6 +239,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             context.job.policy = max(context.job.policy, event.policy)
             nodes.handle_coordinator_started(context, event)
 
+        # The check before a job's start belongs to no incident.
         case NodesChecked(incident=0):
             node_faults.handle_start_checked(context, event)
         case NodesChecked():
@@ -245,6 +253,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
 
         case Waits():
             context.job.waits = event.why
+        # Timers fire after every event anyway. The other three events concern the cluster, not this job.
         case TimerFired() | JoinAllowed() | NodeJoined() | NodeStruck():
             pass
     return ""
@@ -287,6 +296,7 @@ def _fire_timers(context: EventContext) -> None:
     timers = context.job.timers
     while due := [name for name, at in timers.items() if at <= context.now]:
         for name in due:
+            # An earlier handler in this round may have cancelled the timer.
             if timers.pop(name, None) is not None:
                 _handle_timer(context, name)
 
@@ -325,6 +335,7 @@ def _advance(context: EventContext) -> None:
 
         match stage:
             case Stage.WAITING | Stage.RETRYING:
+                # A job that waits for nodes may be writing its snapshot. Record that checkpoint before starting.
                 persist.take_result(context)
                 start.try_to_start(context)
             case Stage.SETTLING:
@@ -337,6 +348,7 @@ def _advance(context: EventContext) -> None:
                 persist.advance_persisting(context)
             case _ if stage in TRAINING:
                 start.finish_if_done(context)
+                # Restart without an unhealthy or slow node, if another can take its place.
                 drain.drain_nodes(context)
             case _:
                 pass

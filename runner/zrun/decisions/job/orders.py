@@ -73,7 +73,7 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
 def desired_state_key(job: Job) -> DesiredStateKey:
     """Return everything that a node's desired state depends on, apart from the node itself."""
     current = job.current
-    attempt = current and (
+    attempt_fields = current and (
         current.number,
         current.assignments,
         current.cause,
@@ -95,7 +95,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         _standby_nodes(job),
         nodes_under_start_check(job),
     )
-    return attempt, job.spec, job.over, job.stage, job.attempt, *requests
+    return attempt_fields, job.spec, job.over, job.stage, job.attempt, *requests
 
 
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
@@ -114,6 +114,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
     current = job.current
     if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
         return JobOrder(attempt=job.attempt, why=job.reason)
+    # The job has ended before its first attempt, but the nodes that were checked have an order to withdraw.
     if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
         return JobOrder(release=True, why=job.reason)
     if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
@@ -121,6 +122,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
 
     if job.over:
         involved = node.order is not None or node.attempt > 0
+        # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed.
         succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
         release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
         return release if involved else None
@@ -160,6 +162,7 @@ def _idle_state(job: Job, node: Member) -> JobOrder | None:
 
     if node.name in _standby_nodes(job):
         return JobOrder(attempt=job.attempt, spare=_build_spare_plan(job, node), why="standing by as a spare")
+    # No order, an ending and a release all leave the node idle already. Any other order must be replaced.
     if last_order is None or last_order.ending is not None or last_order.release:
         return last_order
     return JobOrder(attempt=job.attempt, why=job.reason)
@@ -169,8 +172,8 @@ def _standby_nodes(job: Job) -> tuple[str, ...]:
     """Return the spares that run standby workers: only after the job's first steps, and not on another job's node."""
     if not job.spares or job.spec is None or not job.spec.wants_standbys:
         return ()
-    began = any(attempt.started_at is not None for attempt in job.attempts)
-    return tuple(name for name in job.spares if began and not job.nodes[name].gone)
+    has_job_started = any(attempt.started_at is not None for attempt in job.attempts)
+    return tuple(name for name in job.spares if has_job_started and not job.nodes[name].gone)
 
 
 def _build_spare_plan(job: Job, node: Member) -> LaunchPlan:
@@ -188,6 +191,7 @@ def _build_spare_plan(job: Job, node: Member) -> LaunchPlan:
 
 
 def _nproc(job: Job) -> int:
+    """Return the job's number of ranks per node, or 0 if each agent decides."""
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
     return nproc if isinstance(nproc, int) else 0
 
@@ -220,6 +224,8 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         raise AssertionError("cannot build a launch plan without a job spec")
 
     head = current.assignments[0]
+    # The lease says whether a node that is cut off from the coordinator stops its ranks: always (STRICT), unless it
+    # finds that all its peers are cut off too (SHARED), or never (NONE).
     if spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node]):
         lease = Lease.STRICT
     elif len(current.assignments) > 1:
@@ -233,6 +239,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         nnodes=len(current.assignments),
         nproc=assignment.nproc or _nproc(job),
         master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
+        # The first node gets 0 and chooses the store's port. The others get the port that it has reported.
         master_port=current.master_port if assignment.node_rank else 0,
         peers=current.index.peers,
         cause=current.cause,
@@ -257,12 +264,14 @@ def _ending(job: Job) -> Ending:
     incident = job.open_incident
     if (stop := job.pending_stop) is not None:
         node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
+        # If a signal or a preemption has caused the stop, the script's own handler gets the signal after the save.
         signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
         return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
 
     if job.spec is not None and job.spec.observe and incident is not None:
         is_explicit = job.spec.stop_grace_s != STOP_GRACE_S
         return Ending(End.TERM, job.spec.stop_grace_s if is_explicit else TORCHRUN_GRACE_S, incident.headline)
+    # With `keep`, the ranks may first finish a snapshot, because another attempt may follow the fault.
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
     )

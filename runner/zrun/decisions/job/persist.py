@@ -57,7 +57,7 @@ def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = F
 
 
 def write_while_waiting(context: EventContext) -> None:
-    """Called while no attempt can start for lack of nodes."""
+    """Order one write of the snapshot while no attempt can start for lack of nodes."""
     job = context.job
     if job.policy < Policy.V8 or _current_write(job) is not None or _is_state_refused(job):
         return
@@ -74,6 +74,7 @@ def _order_write(job: Job, holders: list[Member]) -> None:
 
 
 def _current_write(job: Job) -> SnapshotWrite | None:
+    """Return the write that was ordered after the latest attempt, if any."""
     write = job.snapshot_write
     if write is None or write.attempt != job.attempt:
         return None
@@ -83,6 +84,7 @@ def _current_write(job: Job) -> SnapshotWrite | None:
 def is_writer(job: Job, node: Member) -> bool:
     """Return whether the node has the order to write."""
     write = _current_write(job)
+    # `boot` identifies one start of the node's agent. An agent that has restarted since does not have the order.
     return write is not None and write.writers.get(node.name) == node.boot
 
 
@@ -93,13 +95,13 @@ def _is_reachable(node: Member) -> bool:
 def _find_holders(job: Job) -> list[Member]:
     """Return the reachable nodes with a snapshot that no checkpoint covers, in node rank order."""
     saved = job.newest_checkpoint
-    newest = saved.step if saved is not None else 0
+    checkpoint_step = saved.step if saved is not None else 0
     reachable = filter(_is_reachable, members(job))
-    return [node for node in reachable if node.snapshot is not None and node.snapshot.step > newest]
+    return [node for node in reachable if node.snapshot is not None and node.snapshot.step > checkpoint_step]
 
 
 def _is_state_refused(job: Job) -> bool:
-    """Return whether zrun has refused a captured loop, and no later attempt has saved it again."""
+    """Return whether zrun has refused to resume from its own saved state, and no later attempt has saved anew."""
     for attempt in reversed(job.attempts):
         if attempt.state_refused or (attempt.protection is not None and attempt.protection.saver == "zrun"):
             return attempt.state_refused
@@ -132,6 +134,7 @@ def take_result(context: EventContext) -> Persisted | None:
         return write.result
 
     answers = [answer for name in write.writers if (answer := _answer_of(job, job.nodes[name])) is not None]
+    # The best answer is a written checkpoint, then "a checkpoint was already as new", and last an error.
     result = max(answers, key=lambda answer: (answer.step, not answer.error), default=None)
     if result is None or (not result.step and len(answers) < len(write.writers)):
         return None
@@ -158,6 +161,7 @@ def advance_persisting(context: EventContext) -> None:
         context.cancel_timers(WRITER_ABSENT)
     elif WRITER_ABSENT not in job.timers:
         context.set_timer(WRITER_ABSENT, RECONNECT_S + context.spec.restart.lease_s)
+    # A preemption may come during the write, and bring the deadline forward.
     if job.gone_by is not None:
         context.set_timer_at(DEADLINE, min(job.timers[DEADLINE], max(job.gone_by, context.now)))
 

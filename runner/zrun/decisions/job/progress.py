@@ -25,6 +25,7 @@ from zrun.decisions.root_cause.classify import mentions_disk_full
 
 
 def record_step(attempt: AttemptRecord, step: int) -> None:
+    """Record that every rank of the attempt has completed `step`."""
     attempt.completed = max(attempt.completed, step)
     attempt.last_step = max(attempt.last_step or 0, step) or None
 
@@ -57,11 +58,11 @@ def record_progress(context: EventContext, step: int) -> None:
 
 def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None:
     """Record a checkpoint, even if its attempt has already ended."""
-    known = any(
+    is_recorded = any(
         checkpoint.attempt == event.attempt and checkpoint.step == event.step and checkpoint.tier == event.tier
         for checkpoint in context.job.checkpoints
     )
-    if known or is_rolled_back(context.job, event.attempt, event.step):
+    if is_recorded or is_rolled_back(context.job, event.attempt, event.step):
         return
 
     if event.attempt > context.job.launched_after:
@@ -83,6 +84,7 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
         )
     )
 
+    # A checkpoint proves that every rank has completed its step.
     for attempt in context.job.attempts:
         if attempt.number == event.attempt:
             record_step(attempt, event.step)
@@ -102,27 +104,28 @@ def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
         return
 
     directory = parse_location(context.spec.checkpoint.dir, Path(job.run_dir))
-    is_own = path.startswith(str(directory / "step-"))
-    if is_own and all(checkpoint.step != step for checkpoint in job.checkpoints):
+    is_in_job_directory = path.startswith(str(directory / "step-"))
+    if is_in_job_directory and all(checkpoint.step != step for checkpoint in job.checkpoints):
         job.checkpoints.append(
             CheckpointRecord(job.attempts[-2].number, step, batch="", path=path, bytes=0, seconds=0.0, tier="disk")
         )
 
 
 def handle_pruned(context: EventContext, event: CheckpointsPruned) -> None:
+    """Forget the checkpoints that have been deleted, unless a later attempt has written the same step again."""
     job = context.job
-    gone = [
+    deleted = [
         checkpoint
         for checkpoint in job.checkpoints
         if checkpoint.step in event.steps and checkpoint.attempt <= event.attempt and checkpoint.tier == "disk"
     ]
-    job.checkpoints = [checkpoint for checkpoint in job.checkpoints if checkpoint not in gone]
-    if gone:
-        context.record("checkpoints-pruned", attempt=event.attempt, steps=[checkpoint.step for checkpoint in gone])
+    job.checkpoints = [checkpoint for checkpoint in job.checkpoints if checkpoint not in deleted]
+    if deleted:
+        context.record("checkpoints-pruned", attempt=event.attempt, steps=[checkpoint.step for checkpoint in deleted])
 
 
 def handle_save_failed(context: EventContext, event: SaveFailed) -> None:
-    full = event.disk_full or mentions_disk_full(event.error)
-    fields = {"attempt": event.attempt, "step": event.step, "error": event.error, "disk_full": full}
+    is_disk_full = event.disk_full or mentions_disk_full(event.error)
+    fields = {"attempt": event.attempt, "step": event.step, "error": event.error, "disk_full": is_disk_full}
     context.job.save_failures.append(fields)
-    context.record("save-failed", fault=FaultClass.DISK if full else FaultClass.CRASH, **fields)
+    context.record("save-failed", fault=FaultClass.DISK if is_disk_full else FaultClass.CRASH, **fields)

@@ -47,7 +47,7 @@ from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
 GATHER: Final = "gather"
-"""The timer of that brief wait."""
+"""The timer of the brief wait for more nodes than the minimum; see `wait_for_more_nodes`."""
 SHORTAGE: Final = "shortage"
 """The timer for `placement.wait`, after which a job that lacks nodes ends as preempted."""
 
@@ -90,11 +90,12 @@ def try_to_start(context: EventContext) -> None:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(busy_nodes)}")
         return
 
-    before = job.current.nodes if job.current is not None else ()
-    placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), before, job.spares)
+    previous_nodes = job.current.nodes if job.current is not None else ()
+    # The range of nodes narrows to a single size if the job's saved work loads only at that size.
+    placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), previous_nodes, job.spares)
     cannot_restart = not placement.nodes and job.stage is Stage.RETRYING
     if cannot_restart and all(member.leaving_in_s is not None for member in members(job)):
-        leaving = f"all nodes of the job are leaving ({', '.join(before)})"
+        leaving = f"all nodes of the job are leaving ({', '.join(previous_nodes)})"
         conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
         # Before V8, the job ended here without writing its snapshot to disk.
         persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
@@ -138,6 +139,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     is_free = incident is not None and (incident.fault is FaultClass.REFUSAL or incident.waited)
     if job.attempts and not is_free:
         job.restarts += 1
+    # The run may have made attempts in a directory that is gone. Its checkpoints bear their numbers, so count on.
     if not job.attempts and torchrun_form is not None:
         job.launched_after = torchrun_form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
@@ -155,21 +157,22 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     # Since V3, the first node is addressed on the network that the other nodes use.
     if torchrun_form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         addresses = move_first_node(job.nodes[nodes[0]], addresses)
-    counts = [count_ranks(job.nodes[name], context.spec) for name in nodes]
-    if set(counts) == {context.spec.nproc_per_node}:
+    ranks_per_node = [count_ranks(job.nodes[name], context.spec) for name in nodes]
+    if set(ranks_per_node) == {context.spec.nproc_per_node}:
         # Zero stands for the job's own number of ranks.
-        counts = [0] * len(nodes)
+        ranks_per_node = [0] * len(nodes)
 
     record = AttemptRecord(
         number=number,
         assignments=tuple(
-            _assign(job.nodes[name], rank, addresses[name], counts[rank]) for rank, name in enumerate(nodes)
+            _assign(job.nodes[name], rank, addresses[name], ranks_per_node[rank]) for rank, name in enumerate(nodes)
         ),
         cause=cause,
         ordered_at=context.now,
         best_before=job.best_step,
         quarantined=tuple(job.quarantined),
         rollback_step=job.rollback_step,
+        # The setup commands are skipped only where the same start of the agent (`boot`) has run them.
         setup_done=frozenset(name for name in nodes if job.setup_done.get(name) == job.nodes[name].boot),
         resume=job.resume,
         fresh=job.fresh,
@@ -254,6 +257,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.resume_verified = event.verified
     weights = {} if event.verified is None else {"weights": event.verified}
+    # Such as {"weights": True, "data": False}. A result that was recorded before this event takes precedence.
     current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
     current.skipped = list(event.skipped)
 
@@ -265,13 +269,14 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
 
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    # The first step is one that zrun leaves out because of bad data.
     if any_batch_at(event.first_step) in current.quarantined:
         origin += " and skipped it"
     if not event.first_step and current.delegated:
         origin = "is running; its steps are not watched"
     if event.resumed_step:
-        before = job.attempts[-2] if len(job.attempts) > 1 else current
-        is_clean = before is not current and before.outcome != "fault" and before.reached == event.resumed_step
+        previous = job.attempts[-2] if len(job.attempts) > 1 else current
+        is_clean = previous is not current and previous.outcome != "fault" and previous.reached == event.resumed_step
         checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
         origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
 
@@ -321,22 +326,22 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
     Both stay unknown while a job that has trained before has shown no step yet. The steps also stay unknown if zrun has
     not seen where the failed attempt ended, or where this one has resumed.
     """
-    ended = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
+    failed_attempt = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
     if current.first_step == 0 and context.job.best_step:
         return
 
     incident.recovered_s = context.now - incident.opened_at
     # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
-    trained = next(
+    last_trained = next(
         (
             attempt
             for attempt in reversed(context.job.attempts)
-            if attempt.number <= ended.number and attempt.first_step
+            if attempt.number <= failed_attempt.number and attempt.first_step
         ),
-        ended,
+        failed_attempt,
     )
-    reached = max(ended.reached, trained.reached if trained.incident else 0)
-    if ended.end_unseen or trained.end_unseen:
+    reached = max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
+    if failed_attempt.end_unseen or last_trained.end_unseen:
         return
     if current.resumed_step is not None:
         incident.steps_lost = max(0, reached - current.resumed_step)
@@ -356,17 +361,18 @@ def _record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
 
 def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
     """Correct an incident that was closed before the attempt's first step and resume point were known."""
-    before = [
+    previous_faults = [
         incident
         for incident in context.job.incidents
         if incident.attempt == current.number - 1 and not incident.suspicion
     ]
-    if before and current.cause.startswith("incident"):
-        _record_cost(context, before[-1], current)
-        before[-1].resolution = f"attempt {current.number} {origin}"
-        context.update_incident(before[-1])
+    if previous_faults and current.cause.startswith("incident"):
+        _record_cost(context, previous_faults[-1], current)
+        previous_faults[-1].resolution = f"attempt {current.number} {origin}"
+        context.update_incident(previous_faults[-1])
     if context.job.stage is Stage.RUNNING:
         context.set_reason(f"attempt {current.number} {origin}")
+        # The time that the job has so far spent in RUNNING was really part of its start.
         context.attribute_time(Stage.STARTING)
 
 
@@ -379,6 +385,7 @@ def handle_suspension(context: EventContext, event: Suspended) -> None:
         incident = job.open_incident
         if incident is not None and incident.attempt == job.attempt:
             context.close_incident("not a hang: all ranks were suspended externally")
+        # These timers would end the attempt as hung.
         context.cancel_timers("patience", "busy")
         context.transition(Stage.SUSPENDED, "all ranks were suspended externally (by a scheduler or debugger)")
     elif not event.stopped and job.stage is Stage.SUSPENDED:
@@ -399,8 +406,10 @@ def finish_if_done(context: EventContext) -> None:
     current.ended_at = context.now
     current.down = True
     record_recovery(context, "finished")
-    disposable = [step for node in members(job) for step in node.disposable]
-    handle_pruned(context, CheckpointsPruned(current.number, disposable))  # their node deletes them as it is released
+    disposable_steps = [step for node in members(job) for step in node.disposable]
+    handle_pruned(
+        context, CheckpointsPruned(current.number, disposable_steps)
+    )  # their node deletes them as it is released
 
     only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
     last_step = current.resumed_step if only_resumed else current.last_step

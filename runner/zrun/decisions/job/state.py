@@ -59,7 +59,7 @@ class AssignmentIndex:
     peers: list[Peer]
     """Shared by the launch plans of all nodes."""
     laggards: dict[str, int] = field(default_factory=dict)
-    """By question, the node rank at which `nodes.all_members` last stopped. It affects speed only."""
+    """For a condition on all nodes, such as "down", the node rank that last failed it. The next test begins there."""
 
 
 class _AssignmentCache:
@@ -89,40 +89,51 @@ class _AssignmentCache:
 class Member:
     """The job's latest view of one node."""
 
+    # Its identity.
     name: str
     boot: str = ""
+    """The id of its agent's incarnation, which changes whenever the agent restarts."""
     past_boots: set[str] = field(default_factory=set)
     """Earlier incarnations of its agent, whose reports are ignored."""
+
+    # What it last reported about its ranks.
     doing: Doing = Doing.IDLE
     attempt: int = 0
     seen: int = 0
-    """The newest attempt that this agent incarnation was ordered to run."""
+    """The number of the newest attempt that this agent incarnation was ordered to run."""
     settled: bool = True
     """False while more evidence of a failure is expected from it."""
     collected: int = 0
-    """The newest incident whose evidence it has put on disk."""
+    """The number of the newest incident whose evidence it has put on disk."""
     stopped_at: int | None = None
     """The common step at which all its ranks obeyed a stop request."""
     saved_at: int | None = None
     step: int = 0
+    """The newest step that all its ranks have completed."""
     leaving_in_s: float | None = None
     """The time that it has left, if it has been told to shut down."""
     leaving_why: str = ""
+
+    # The coordinator's contact with it.
     heard_at: float = 0.0
     fresh: bool = False
-    """It has reported since this coordinator started. Otherwise its state is stale."""
+    """It has reported since this coordinator started, so its state is not stale. This is unrelated to `--fresh`."""
     silent: bool = False
     """Its lease expired after its last report or its disconnect."""
     fenced: bool = False
     """A scheduler has killed everything on the node, so there is no need to wait for its lease."""
     excused: bool = False
     """All nodes of its attempt are silent. They may still be training, so none counts as lost."""
+
+    # What its processes have left behind.
     warned: tuple[str, ...] = ()
     """Warnings about ranks that the agent had to terminate, for example after `watchdog.exit`."""
     stuck: tuple[str, ...] = ()
     """Processes that cannot be killed and may hold GPUs, ports and files."""
     swept: tuple[str, ...] = ()
     """What dead processes had left behind, and the node has removed."""
+
+    # How it is reached, and what it offers.
     address: str = ""
     peer_port: int = 0
     host: str = ""
@@ -132,6 +143,8 @@ class Member:
     """Its network interfaces, each with address and prefix."""
     common: CommonAnswer | None = None
     """Its answer to the proposal of a step at which all nodes stop or save."""
+
+    # The reasons not to use it. Each is a text, which is empty if the reason does not apply.
     gone: str = ""
     """Why it disconnected, or which other job holds it; empty while connected."""
     unfit: str = ""
@@ -140,11 +153,15 @@ class Member:
     """Why the job avoids this node; see exclusion.py."""
     hardware_problem: str = ""
     """What its GPUs or health command currently report."""
+
+    # The saved work that it holds.
     snapshot: MemoryCopy | None = None
     persisted: Persisted | None = None
     """The result of its writing a snapshot to disk."""
     disposable: tuple[int, ...] = ()
     """The steps of the checkpoints that it deletes if the job succeeds."""
+
+    # What it has been told to do.
     order: JobOrder | None = None
     """The desired state last sent, to the agent incarnation `order_boot`."""
     order_boot: str = ""
@@ -154,6 +171,7 @@ class Member:
 class AttemptRecord(_AssignmentCache):
     """One launch of all of the job's workers."""
 
+    # Where, why and when it ran.
     number: int
     assignments: tuple[NodeAssignment, ...]
     """The assignments, in order of node rank."""
@@ -161,15 +179,19 @@ class AttemptRecord(_AssignmentCache):
     """The value of ZRUN_RESTART_CAUSE; empty for the first attempt."""
     ordered_at: float
     best_before: int = 0
-    """The highest verified step when the attempt was created. Passing it counts as progress."""
+    """`Job.best_step` when the attempt was created. Getting beyond that step counts as progress."""
     started_at: float | None = None
     """When every rank had completed a step."""
     ended_at: float | None = None
     first_step: int | None = None
     """0 if it counts as started without a step: the script has none, or is still loading."""
+
+    # How it has resumed, as its ranks report.
     resumed_step: int | None = None
+    """0 if it has started from the beginning, and None if that is unknown."""
     resumed_from: str | None = None
     resumed_tier: str | None = None
+    """Where the state came from: `disk`, the node's own `memory`, or the memory of a `peer` node."""
     restored: tuple[int, str] | None = None
     """The step and tier that a node has resumed from. Only views use it, for an attempt that then took no step."""
     resume_verified: bool | None = None
@@ -182,16 +204,20 @@ class AttemptRecord(_AssignmentCache):
     killed_at: float | None = None
     """During a stop, when a scheduler is expected to kill the attempt."""
     skipped: list[dict[str, str]] = field(default_factory=list)
-    """Checkpoints that were skipped when resuming."""
+    """The checkpoints that it could not resume from, each as {"path": ..., "reason": ...}."""
+
+    # How far it got, and how it ended.
     completed: int = 0
     """The newest step known to be completed by every rank."""
     completed_by_any: int = 0
-    """The newest step after which a rank has ended outside its steps, as in an evaluation or after the training."""
+    """The highest step that a rank had completed when it ended between steps: 100 for a crash just after step 100."""
     last_step: int | None = None
     """The newest step known to have begun."""
     outcome: Outcome | None = None
     incident: int | None = None
     """The incident that ended it."""
+
+    # What its nodes are told at its start.
     quarantined: tuple[str, ...] = ()
     """The batches to skip."""
     setup_done: frozenset[str] = frozenset()
@@ -199,13 +225,15 @@ class AttemptRecord(_AssignmentCache):
     resume: str = "auto"
     """Where to resume from: `auto`, `never` or a path."""
     fresh: bool = False
-    """Existing checkpoints in the directory are ignored."""
+    """Existing checkpoints in the directory are ignored, as `--fresh` asks."""
     rollback_step: int | None = None
     """The checkpoint to go back to, even if there are newer ones."""
     committed: int | None = None
     """The step of the latest disk checkpoint when the attempt was created."""
     warm: bool = False
     """The nodes start their ranks from standbys. Set only for multi-node attempts."""
+
+    # What is known about its nodes.
     master_port: int = 0
     """The rendezvous store's port as reported by node rank 0; 0 if unknown."""
     ranks: dict[str, int] = field(default_factory=dict)
@@ -216,14 +244,20 @@ class AttemptRecord(_AssignmentCache):
     """The absent nodes whose lease is extended, because their ranks may still be working with the others."""
     down: bool = False
     """On every node, all processes are gone or the lease has expired."""
+
+    # Requested saves, and the nodes' agreement on a step at which all of them stop or save.
     saves_before: int = 0
     """`Job.save` when the attempt was created. Those requests belong to earlier attempts."""
     common: CommonStep | None = None
-    """The multi-node stop or save step. `common_for` is its purpose, and `common_asked` counts the proposals."""
+    """The current proposal of that step."""
     common_for: str = ""
+    """The request that the proposal serves."""
     common_asked: int = 0
+    """The number of proposals so far."""
     common_read: int = 0
     """The newest proposal for which the answers of all nodes have been read."""
+
+    # Observations that bear on whether and how the job restarts.
     fatal_risk: ResumeRisk | None = None
     """The first resume risk that ends the job."""
     slow: dict[str, str] = field(default_factory=dict)
@@ -303,31 +337,45 @@ class Incident:
     fault: FaultClass
     opened_at: float
     headline: str
+
+    # These describe a hang.
     suspicion: bool = False
     """A hang is suspected, but the attempt has not been ended."""
     suspected: Suspected | None = None
+    """The hang detector's latest report."""
     stood_s: float = 0.0
     """Seconds from the suspicion until it was acted on."""
     patience_left_s: float | None = None
     """The remaining patience, paused while the suspect is busy."""
+
+    # The evidence, and the root cause that follows from it.
     failures: list[Failure] = field(default_factory=list)
     """All failures in time order."""
     lost_nodes: list[str] = field(default_factory=list)
     roll: RollCalled | None = None
     """The ranks' positions at the time of the failure."""
     verdict: Verdict | None = None
+
+    # What zrun has decided.
     decision: str = ""
     """The restart decision and its reason."""
     hint: str = ""
     """What to do if a plain `zrun resume` would fail in the same way."""
     first_incident: int | None = None
-    """The incident in which the same bug first came, if this one does not show that step or batch."""
+    """The number of an earlier incident that shows the same bug better.
+
+    For example, zrun skips the batch of incident 2, and the next batch fails alike in incident 3. That refers to 2.
+    """
     waited: bool = False
-    """It was part of an outage that zrun waited for, so it counts against nothing."""
+    """It was part of an outage, as of the storage or a data server. zrun waited for its end, and used no budget."""
+
+    # The outcome and the cost.
     resolution: str | None = None
     closed_at: float | None = None
     detected_s: float | None = None
+    """Seconds from the fault until the incident was opened."""
     recovered_s: float | None = None
+    """Seconds from the opening until a later attempt was running."""
     steps_lost: int | None = None
 
     @property
@@ -358,7 +406,7 @@ class BadLossRecord:
     at: float
     loss: BadLoss
     repeated_in: int = 0
-    """The last attempt that has reported how the loss went on, or 0."""
+    """The last attempt that has sent an update on this loss, or 0. It is 2 if attempt 2 meets attempt 1's NaN again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,6 +417,7 @@ class FindingRecord:
     at: float
     finding: Finding
     over: bool = False
+    """The detector has withdrawn the finding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,6 +429,7 @@ class PendingStop:
     within_s: float
     why: str
     timed_out: bool = False
+    """The job has reached its `max_duration`."""
     by_force: bool = False
     """The user requested an immediate stop, so a silent node is treated as lost."""
     signal: str = "TERM"
@@ -427,17 +477,21 @@ class RankMove:
     reproducible: bool
     """The node could not get past `step`, so completing that step elsewhere is evidence against it."""
     resolved: bool = False
+    """A later attempt has repeated the failure, or has completed `step`."""
 
 
 @dataclass(slots=True)
 class BudgetUsage:
     """Budget usage since the last refill, and the history used to recognize deterministic failures."""
 
+    # The budgets, which progress refills.
     by_class: dict[FaultClass, int] = field(default_factory=dict)
     restarts: int = 0
-    """Charged restarts, job-wide, since the last verified progress."""
+    """The restarts that count toward `max_restarts`, since `Job.best_step` last rose."""
     without_progress: int = 0
     """Failed attempts in a row that went no further than an earlier one."""
+
+    # What is needed to recognize a repeated failure or bad data (*poison*).
     same_as: str = ""
     """The signature of the last failure."""
     batch_strikes: dict[str, int] = field(default_factory=dict)
@@ -448,6 +502,8 @@ class BudgetUsage:
     """The step whose completion confirms that quarantine."""
     poison_attempt: int = 0
     """The attempt after which that quarantine began."""
+
+    # What later attempts do differently.
     sync_steps: tuple[int, int] | None = None
     """First and last step that later attempts synchronize to locate a device error."""
     save_at: int | None = None
@@ -475,14 +531,19 @@ class Job:
     job: JobId
     policy: Policy = Policy.V1
     """The version of the decision rules in effect; see policy.py."""
+
+    # Where it stands. A *stage* is the machine's own, finer division of the `state` that users see.
     stage: Stage = Stage.WAITING
     stage_since: float = 0.0
     in_stage: dict[Stage, float] = field(default_factory=dict)
     """Seconds spent in each stage, up to `stage_since`."""
     reason: str = "not submitted yet"
+
+    # How it was submitted or resumed.
     spec: JobSpec | None = None
     run_dir: str = ""
     fresh: bool = False
+    """It was launched with `--fresh`, and ignores existing checkpoints until it has committed its own."""
     shared: bool = False
     """The cluster serves several jobs."""
     resume: str = "auto"
@@ -491,11 +552,15 @@ class Job:
     """The number of attempts before the latest launch or resume."""
     attempt_after_fix: int = 0
     """The first attempt after the latest resume of a failed job."""
+
+    # Its history.
     timed_out: bool = False
     submitted_at: float = 0.0
     ended_at: float | None = None
     attempts: list[AttemptRecord] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
+
+    # Its saved work: zrun's checkpoints, and the newest save that the script has made in its own format.
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
     script_save: ScriptSaved | None = None
     script_saved_at: float = 0.0
@@ -503,32 +568,45 @@ class Job:
     """The checkpoint from before the job with which the script began, if any."""
     best_saved_step: int = 0
     """The highest step of a checkpoint that the script has finished."""
+
+    # The problems that have been reported.
     save_failures: list[dict[str, Any]] = field(default_factory=list)
+    """Each has the keys `attempt`, `step`, `error` and `disk_full`."""
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLossRecord] = field(default_factory=list)
     """Oldest first, without those that a rollback has undone."""
     findings: dict[str, FindingRecord] = field(default_factory=dict)
     """By `Finding.key`, oldest first."""
+
+    # What the user has asked for at a resume.
     rollback_step: int | None = None
     """The checkpoint that the next attempt goes back to. Cleared with `resume`."""
     skipped_batches: list[str] = field(default_factory=list)
     """Skipped at the user's request. Unlike a quarantine, this has no budget and is never lifted."""
+
+    # Its nodes.
     nodes: dict[str, Member] = field(default_factory=dict)
     unhealthy: set[str] = field(default_factory=set)
     """The nodes that have a `hardware_problem`, so that a healthy job need not search for them at every event."""
+
+    # Its restarts and its progress.
     spent: BudgetUsage = field(default_factory=BudgetUsage)
     restarts: int = 0
     """Attempts begun after the first, except after a refused resume or during an outage."""
     best_step: int = 0
-    """The newest step verified on all ranks, over all attempts."""
+    """The highest step that all ranks have completed, over all attempts."""
+
+    # The data that zrun leaves out.
     skipped_data: dict[str, str] = field(default_factory=dict)
     """For a quarantined step of Trainer or Lightning, which rank has raised on which data."""
     step_before_lifted: int | None = None
-    """The next resume goes back to it, because the step after it was skipped in vain."""
+    """Where the next resume goes back to: 40 if step 41 was skipped for bad data, and the cause has proved a bug."""
     quarantined: list[str] = field(default_factory=list)
     quarantine_lifted: list[str] = field(default_factory=list)
     setup_done: dict[str, str] = field(default_factory=dict)
     """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
+
+    # An end or a restart that is under way.
     pending_stop: PendingStop | None = None
     gone_by: float | None = None
     """When the grace period of a preemption ends."""
@@ -536,6 +614,9 @@ class Job:
     """How the job will end, once its snapshot has been written."""
     snapshot_write: SnapshotWrite | None = None
     persist_requests: int = 0
+    """The number of orders to write a snapshot so far, by which an answer is matched to its order."""
+
+    # What it is waiting for, and what it holds in reserve.
     waits: str = ""
     """Why the scheduler gives the job no more nodes."""
     save: int = 0
@@ -546,6 +627,7 @@ class Job:
     """Until when the first attempt waits for more than the minimum number of nodes."""
     start_check: StartCheck | None = None
     pauses: int = 0
+    """The number of suspected hangs that have resolved without intervention."""
     longest_pause_s: float = 0.0
     """The longest suspected hang that resolved without intervention, from which patience is learned."""
     timers: dict[str, float] = field(default_factory=dict)
@@ -560,11 +642,13 @@ class Job:
 
     @property
     def state(self) -> JobState:
+        """The state that users see. After a fault, a job that will not restart shows STOPPING instead of RECOVERING."""
         ends_job = self.stage in {Stage.SETTLING, Stage.ENDING} and self._never_restarts
         return JobState.STOPPING if ends_job else PUBLIC_STATE[self.stage]
 
     @property
     def _never_restarts(self) -> bool:
+        # If the user has launched the job again during this attempt, another follows whatever the settings say.
         if self.spec is None or self.current is None or self.current.missing_since_launch or self.current.superseded:
             return False
         no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0

@@ -92,9 +92,11 @@ _PYTHON_TYPES: Final = {
 }
 """Raised for a lost peer, but also by a script that talks to a server of its own."""
 _LOADER_ENDED: Final = _AnyOf(r"dataloader worker .{0,60}killed by signal: (terminated|hangup|interrupt)")
+"""A loader's worker has got a signal that asks it to end, rather than crashing by itself."""
 _TERMINATE: Final = _AnyOf(
     r"terminate called", r"fatal python error: aborted", r"processgroupnccl.{0,80}taking the entire process down"
 )
+"""The output of an abort in native code, as after an uncaught C++ exception."""
 _OOM: Final = _AnyOf(
     r"out of memory",
     r"can(')?t allocate memory|cannot allocate memory",
@@ -121,6 +123,7 @@ _WRITES: Final = _AnyOf(
 )
 """Signs that an error came from a write."""
 _OFTEN_SENT: Final = {"SIGTERM", "SIGHUP", "SIGINT", "SIGPIPE", "SIGQUIT"}
+"""Signals that usually come from another process or a closed pipe, and so show no fault of the rank."""
 
 
 def short_type(failure: Failure) -> str:
@@ -149,6 +152,7 @@ def is_disk_full(failure: Failure) -> bool:
     """Return whether a full disk caused the failure, including the obscure errors of torch's file writer."""
     if failure.code == ErrorCode.DISK_FULL:
         return True
+    # `full_disks` lists the places that were found full when the rank failed.
     if failure.code == ErrorCode.WRITE_FAILED:  # it has no errno; an outage means that the rank's probe has fitted
         return bool(failure.full_disks) and not failure.outage
     if failure.kind is FailureKind.SIGNALED and failure.signal == "SIGBUS":
@@ -213,8 +217,8 @@ def _weigh_signal(failure: Failure) -> Weight:
     if failure.exception:  # an exception in flight is more informative than the signal
         return _weigh_message(failure)
     if failure.abort_message:
-        of_peer = _PEER_LOST.search(text) or _TIMEOUT.search(text)
-        return Weight.ECHO if of_peer and "enforce fail" not in text else Weight.CAUSE  # gloo's own assertions
+        is_about_peer = _PEER_LOST.search(text) or _TIMEOUT.search(text)
+        return Weight.ECHO if is_about_peer and "enforce fail" not in text else Weight.CAUSE  # gloo's own assertions
 
     if failure.signal == "SIGABRT" and (_TERMINATE.search(text) or _PEER_LOST.search(text)):
         return Weight.ECHO if _PEER_LOST.search(text) or _TIMEOUT.search(text) else Weight.WEAK
@@ -226,6 +230,7 @@ def _weigh_message(failure: Failure) -> Weight:
     if is_out_of_memory(failure) or (failure.exception and _DISK.search(text)):
         return Weight.ECHO if _names_other_ranks(failure) else Weight.CAUSE
     if _matches_network_error(failure, _TIMEOUT) or _matches_network_error(failure, _PEER_LOST):
+        # The same words may be about a data server (`outage`) or come from the script's own `raise`, not from a peer.
         if failure.outage or raised_by_user_code(failure.traceback, failure.where):
             return Weight.WEAK
         return Weight.ECHO

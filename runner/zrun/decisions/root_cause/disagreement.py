@@ -46,6 +46,7 @@ def attribute_to_paths(
     if stall is not None and stall.paths:  # these were seen before any rank was disturbed
         paths = stall.paths
     if not paths and _has_exited(verdict):
+        # Nobody has recorded the ranks' positions, so take them from their failures. A negative rank stands for a node.
         paths = [_path_of(failure) for failure in failures if failure.rank >= 0]
     if not paths:  # as in the journal of an earlier release
         return verdict
@@ -81,6 +82,7 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
     if _has_exited(verdict):
         return True
     if roll is not None and is_refused_by_ddp(failure):
+        # `verdict.alike` has the ranks on which DDP has raised.
         return any(path.collective and set(path.ranks).isdisjoint(verdict.alike) for path in roll.paths)
 
     # A rank that has raised an error of its own may enter other collectives as it cleans up.
@@ -96,7 +98,10 @@ def is_refused_by_ddp(failure: Failure) -> bool:
 
 
 def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list[Failure]:
-    """Return the early exit that explains a lost peer. Its agent reports none unless a rank of its node fails."""
+    """Return the early exit that explains why the other ranks have lost a peer, as a list of at most one failure.
+
+    An agent reports an exit with code 0 only if another rank on the same node fails. Otherwise only `roll` shows it.
+    """
     symptoms = [failure for failure in failures if weigh(failure) is not Weight.OURS]
     exits = [path for path in roll.paths if path.exited]
     if not symptoms or not exits:
@@ -136,6 +141,7 @@ def _mark_exits(paths: Sequence[RankPath], failures: Sequence[Failure]) -> list[
 def _path_of(failure: Failure) -> RankPath:
     if failure.kind is FailureKind.EARLY:
         return RankPath((failure.rank,), step=failure.step or 0, exited=True)
+    # "all_reduce #17" -> "all_reduce"
     operation = (failure.collective or "").partition(" #")[0]
     return RankPath((failure.rank,), failure.phase, failure.step or 0, operation or None)
 
@@ -147,10 +153,10 @@ def summarize_paths(paths: Sequence[RankPath]) -> str:
 
 def list_paths(paths: Sequence[RankPath]) -> list[str]:
     """Describe a few groups. One of each collective comes first, so that no side of the disagreement is left out."""
-    sides: dict[tuple[bool, str | None], RankPath] = {}
+    first_of_each_side: dict[tuple[bool, str | None], RankPath] = {}
     for path in paths:
-        sides.setdefault((path.exited, path.collective), path)
-    by_priority = list(dict.fromkeys([*sides.values(), *paths]))
+        first_of_each_side.setdefault((path.exited, path.collective), path)
+    by_priority = list(dict.fromkeys([*first_of_each_side.values(), *paths]))
 
     listed = sorted(by_priority[:_MAX_LISTED], key=lambda path: path.ranks)
     texts = [_describe_path(path) for path in listed]
@@ -173,6 +179,7 @@ def _describe_path(path: RankPath) -> str:
     if path.module:
         text += f" for module {path.module}"
     if path.where:
+        # The host of a stalled GPU has run ahead, so the cause may be on an earlier line.
         preposition = "at or before" if path.ran_ahead else "at"
         text += f" {preposition} {format_call(path.where, path.inside)}"
 

@@ -16,10 +16,13 @@ _MAX_LINE_LENGTH: Final = 160
 _NEXT_IN_CHAIN: Final = re.compile(
     r"^[\s|+-]*(?:The above exception was the direct cause|During handling of the above exception)", re.MULTILINE
 )
+"""Separates chained exceptions. The text before the first match is the exception that started the chain."""
 _FRAME: Final = re.compile(r'^[ |]*File "(.+)", line (\d+), in (.+)\n(?:[ |]* {4}(?!File ")(\S.*))?', re.MULTILINE)
+"""Matches `File "train.py", line 52, in main` and the code below it. Exception groups indent with `|`."""
 _PLACE: Final = re.compile(r'^[ |]*File "(.+)", line (\d+)(?:,|$)', re.MULTILINE)
 """A frame of a traceback, or the place of a SyntaxError."""
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
+"""A frame of a faulthandler dump, which has no code, and no comma before `in`."""
 _IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
 _ZRUN_DIRS: Final = tuple(folder(root) for root in zrun.__path__)
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
@@ -56,6 +59,7 @@ def library_call(traceback: str | None, where: str | None) -> str | None:
 def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
     """Return the file, line, function and code of each frame, outermost first."""
     if traceback.startswith("Fatal Python error"):
+        # Unlike a traceback, faulthandler prints the innermost frame first.
         return [(file, line, name, "") for file, line, name in reversed(_DUMPED.findall(_fatal_thread(traceback)))]
     return _FRAME.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
 
@@ -82,6 +86,7 @@ def raised_at(traceback: str, where: str) -> bool:
     """
     places = _PLACE.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
     user_code = _user_code(traceback, where)
+    # This is the (file, line) of the innermost frame in the user's code.
     place = user_code.innermost(places)
     if place is None or not f"/{place[0]}:{place[1]}".endswith(f"/{where}"):
         return False

@@ -30,6 +30,7 @@ _EXPLANATIONS: Final[dict[str, str]] = {
     ErrorCode.NETWORK_ADAPTER: "a call to the node's own network adapter failed",
 }
 SYMPTOM: Final = "the symptom was: "
+"""Opens a reason that gives the original error, after the verdict has named a deeper cause."""
 DISK_IS_FULL: Final = "a disk or a quota is full"
 _RESTATEMENT: Final = re.compile(
     rf"^it ran out of (?:device )?memory$|^{DISK_IS_FULL}$"
@@ -40,7 +41,7 @@ _RESTATEMENT: Final = re.compile(
 
 
 def restates_cause(reason: str) -> bool:
-    """Whether one of the reasons worded here only says again which ranks failed how, or which followed."""
+    """Return whether a reason only repeats which ranks failed and how, so that a short report can omit it."""
     return _RESTATEMENT.search(reason) is not None
 
 
@@ -51,6 +52,7 @@ def explain_crash(cause: Failure) -> list[str]:
     if cause.code in _EXPLANATIONS:
         return [_EXPLANATIONS[cause.code]]
     if cause.code == ErrorCode.DEVICE_ERROR:
+        # `batch_is_suspect` means that the error has been located at this batch.
         unknown = "line" if cause.batch_is_suspect else "line, step and batch"
         return [f"device errors are asynchronous, so the {unknown} that launched the failed kernel may be earlier"]
 
@@ -114,6 +116,7 @@ def format_mebibytes(count: int) -> str:
 
 def format_headline(failure: Failure) -> str:
     if failure.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and failure.rank < 0:
+        # The text before the first colon says who has failed, and is replaced by the node.
         return truncate_line(f"node {failure.node}: {failure.headline().partition(': ')[2]}")
     if failure.kind is FailureKind.NODE:
         text = truncate_line(failure.message or "its agent did not keep its ranks alive")
@@ -128,7 +131,7 @@ def format_headline(failure: Failure) -> str:
 
 
 def _shorten_error(headline: str, failure: Failure) -> str:
-    """Many lines repeat a headline, so it has only the start of a long error, but always the place that follows it."""
+    """Cut a long error message inside the headline, and keep the source line and step that follow the message."""
     message = failure.message or ""
     is_from_zrun = (failure.exception or "").startswith("zrun.")  # these end with what to do
     if not failure.exception or is_from_zrun or len(message) <= _LONG_ERROR_LENGTH:
@@ -146,8 +149,8 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     text = suspicion.roll_call
     lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
     calls = {failure.rank: find_call(failure) for failure in failures} | suspicion.calls
-    first = min(suspicion.ranks, default=-1)
-    where = suspicion.where or lines.get(first)
+    first_suspect = min(suspicion.ranks, default=-1)
+    where = suspicion.where or lines.get(first_suspect)
 
     # The host of a stalled device has run ahead of the cause.
     subject = "the host of rank" if suspicion.on_device else "rank"
@@ -158,8 +161,8 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
 
     if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
         return text
-    where = format_call(where, calls.get(first))
-    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first} at {where}"
+    where = format_call(where, calls.get(first_suspect))
+    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first_suspect} at {where}"
     if suspicion.loader_line:
         place += f", its loader worker at {suspicion.loader_line}"
     return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
@@ -195,9 +198,9 @@ def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[
 
     if not rest:
         return f"{who} {description}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
-    rivals = [failure for failure in rest if weigh(failure) is weigh(cause)]
-    if rivals:
-        lead_s = min(failure.at for failure in rivals) - cause.at
+    other_candidates = [failure for failure in rest if weigh(failure) is weigh(cause)]
+    if other_candidates:
+        lead_s = min(failure.at for failure in other_candidates) - cause.at
         return f"{who} {description}, {lead_s:.2f} s before the next failure that could be a cause"
     return f"{who} {description}; no other failure could be a cause"
 
@@ -236,14 +239,14 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
 
         who = format_ranks(failure.rank for failure in group)
         first = min(group, key=lambda failure: failure.at)
-        later = f", {first.at - since:.2f} s later" if since is not None and first.at > since else ""
+        delay = f", {first.at - since:.2f} s later" if since is not None and first.at > since else ""
         match weight:
             case Weight.OURS:
                 reasons.append(f"{who}: ended by zrun during cleanup")
             case Weight.ECHO:
-                reasons.append(f"{who}: only a consequence, {_quote(first)}{later}")
+                reasons.append(f"{who}: only a consequence, {_quote(first)}{delay}")
             case _:
-                reasons.append(f"{who}: {describe_failure(first)}{later}")
+                reasons.append(f"{who}: {describe_failure(first)}{delay}")
     return reasons
 
 

@@ -59,6 +59,7 @@ class Verdict:
     failure: Failure | None
     headline: str
     because: tuple[str, ...]
+    """The reasons, as lines for the user. The main reason comes first."""
     followed: tuple[int, ...]
     """Ranks that failed only as a consequence."""
     alike: tuple[int, ...]
@@ -81,17 +82,17 @@ def find_root_cause(
     `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
     """
     ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
-    best = ordered[0] if ordered else None
+    likeliest = ordered[0] if ordered else None
     # Only the first three weights can prove a cause.
-    proof = best if best is not None and weigh(best) <= Weight.WEAK else None
+    own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
 
-    if suspicion is not None and not suspicion.cleared and not _explains(proof, suspicion, ordered):
+    if suspicion is not None and not suspicion.cleared and not _explains(own_failure, suspicion, ordered):
         return _hang_verdict(suspicion, ordered)
-    if proof is not None:
-        return _failure_verdict(proof, ordered, lost_nodes, ran_before=ran_before)
+    if own_failure is not None:
+        return _failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
     if lost_nodes:
         return _lost_node_verdict(lost_nodes, ordered)
-    if best is None or weigh(best) is Weight.OURS:
+    if likeliest is None or weigh(likeliest) is Weight.OURS:
         why = "no rank reported a failure of its own"
         return _verdict_without_rank(ordered, "the attempt ended for an unknown reason", why, "no trace")
     return _secondary_only_verdict(ordered)
@@ -128,9 +129,10 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
     ranks = sorted(suspicion.ranks)
     rank = ranks[0] if ranks else None
     suspect = next((failure for failure in failures if failure.rank == rank), None)
-    noticed = f"rank {suspect.rank} {suspect.noticed}" if suspect is not None and suspect.noticed else ""
+    caught_error = f"rank {suspect.rank} {suspect.noticed}" if suspect is not None and suspect.noticed else ""
 
-    if suspect is not None and noticed:
+    # The suspect has caught its exception and stalled afterwards, so the place of the stall is what matters.
+    if suspect is not None and caught_error:
         suspect = replace(suspect, kind=FailureKind.HUNG, where=suspicion.where or suspect.where)
     # The host of a stalled GPU has run ahead, so its batch and collective are no evidence.
     if suspect is not None and suspicion.on_device:
@@ -142,11 +144,12 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
     others = [failure for failure in failures if failure.rank not in suspicion.ranks]
     return Verdict(
         fault=FaultClass.CRASH if is_early_exit else FaultClass.HANG,
+        # In an `ambiguous` suspicion, the ranks are only candidates, and none of them is blamed.
         rank=None if suspicion.ambiguous else rank,
         node=suspicion.node or (suspect.node if suspect and not suspicion.ambiguous else None),
         failure=suspect,
         headline=with_source_lines(suspicion, failures),
-        because=(*suspicion.because, *filter(None, [noticed]), *describe_secondary_failures(others, since=None)),
+        because=(*suspicion.because, *filter(None, [caught_error]), *describe_secondary_failures(others, since=None)),
         followed=_ranks(others),
         alike=tuple(ranks),
         same_as=f"{suspicion.kind}|{format_ranks(ranks) if ranks else 'nobody'}|"
@@ -237,6 +240,7 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
             *describe_secondary_failures(others, since=first.at),
         )
 
+    # The waiting ranks have timed out on those that were in no collective, and alive until zrun ended them.
     absent = [failure for failure in ordered if weigh(failure) is Weight.OURS and failure.collective is None]
     waiting = format_ranks(failure.rank for failure in secondary)
     where = f" in {first.collective}" if first.collective else ""
@@ -282,6 +286,7 @@ def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, 
 
 
 def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str]]:
+    """Return the fault's class, which selects the restart budget, and the reasons that go with it."""
     match cause.kind:
         case FailureKind.SETUP:
             return FaultClass.SETUP, ["the job's setup command failed before any rank started"]

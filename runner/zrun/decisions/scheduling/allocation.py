@@ -73,6 +73,7 @@ class _Allocator:
         """The reservation of the first waiting job."""
 
     def run(self) -> dict[str, JobAllocation]:
+        # `_try_allocate` also grants the nodes, so each job sees only what the earlier jobs have left.
         waiting = [claim for claim in self._claims if claim.hungry and not self._try_allocate(claim)]
         if not waiting:
             for claim in self._claims:
@@ -89,9 +90,9 @@ class _Allocator:
         The first job that must wait for others gets a reservation.
         """
         held_nodes = [node for node in self._given[claim.job] if node in self._left and node not in claim.spoiled]
-        free = self._free(claim)
-        if len(held_nodes) + len(free) >= claim.least:
-            self._grant(claim, claim.most, free)
+        free_nodes = self._free(claim)
+        if len(held_nodes) + len(free_nodes) >= claim.least:
+            self._grant(claim, claim.most, free_nodes)
             return True
 
         if self._reservation is None:
@@ -103,14 +104,16 @@ class _Allocator:
     def _free(self, claim: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
         job_nodes = self._given[claim.job]
-        good = [
+        # A node is `alone` if one job has exclusive use of it.
+        eligible_nodes = [
             node
             for node, left in self._left.items()
             if not left.alone and node not in job_nodes and not self._obstacle(claim, left)
         ]
-        return sorted(good, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
+        return sorted(eligible_nodes, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
 
     def _obstacle(self, claim: ResourceRequest, left: FreeCapacity) -> str:
+        """Return why the job cannot have the node whose free capacity is `left`, or ""."""
         node = left.capacity.node
         return (
             left.capacity.closed
@@ -122,6 +125,7 @@ class _Allocator:
     def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
         """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
         job_nodes = self._given[claim.job]
+        # Nodes with unkillable processes stay with the job, but do not count as usable.
         most += len(claim.spoiled)
         if len(job_nodes) >= most:
             return
@@ -139,6 +143,7 @@ class _Allocator:
             devices: Devices = None
             if offered_devices is not None and set(offered_devices) <= set(left.free):
                 devices = offered_devices
+            # `take` deducts the job's needs from the node, and chooses the GPUs if `devices` is None.
             job_nodes[node] = left.take(claim.job, claim.need, devices)
             if self._reservation is not None:
                 self._reservation.record_allocation(claim, node)
@@ -166,6 +171,7 @@ class _Reservation:
         self, claim: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
     ) -> None:
         self._claim = claim
+        # A `closed` node accepts no job now. It still counts if it is `returning`, that is, only briefly unavailable.
         self._left = {
             capacity.node: FreeCapacity.of(capacity)
             for capacity in capacities
@@ -178,8 +184,8 @@ class _Reservation:
             _deduct_occupied(later_claim, self._left)
         self._open = self._usable_nodes()
         """Those on which it fits beside the later jobs."""
-        taken = sorted(self._usable - self._open, key=lambda node: (len(self._left[node].jobs), node))
-        self._awaited = set(taken[: max(0, claim.least - len(self._open))])
+        occupied_nodes = sorted(self._usable - self._open, key=lambda node: (len(self._left[node].jobs), node))
+        self._awaited = set(occupied_nodes[: max(0, claim.least - len(self._open))])
         """Needed nodes that later jobs already occupy. No further job may start on them."""
 
     def _usable_nodes(self) -> set[str]:
@@ -202,6 +208,7 @@ class _Reservation:
         if claim.job == self._claim.job or node not in self._open or len(self._open) > self._claim.least:
             return ""
 
+        # The waiting job cannot spare this node. Try on a copy whether both jobs would fit on it.
         left = self._left[node]
         trial = FreeCapacity(left.capacity, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
         trial.take(claim.job, claim.need)

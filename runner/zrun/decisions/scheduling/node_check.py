@@ -56,6 +56,7 @@ class PairResult:
 
     @property
     def problem(self) -> str:
+        """The error of the node that got less far."""
         return min(self.outcomes, key=lambda outcome: outcome.progress).describe()
 
 
@@ -105,6 +106,7 @@ def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pa
     suspects = [node for node in nodes if node not in passed] + slow
 
     if _needs_all_pairs(nodes, results):
+        # With the good nodes a and b, listing c twice gives the pairs (a, c) and (b, c).
         suspects *= len(good)
     if good:
         return list(zip(good * _MAX_PAIRS_PER_NODE, suspects, strict=False))
@@ -112,6 +114,7 @@ def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pa
     # No node has done well, so each tries its other neighbour.
     if len(nodes) < 3:
         return []
+    # (a, b, c, d) gives (b, c) and (d, a). With an odd number, the last node is in two pairs.
     shifted = [*nodes[1:], nodes[-1], nodes[0]] if len(nodes) % 2 else [*nodes[1:], nodes[0]]
     return first_round(shifted)
 
@@ -128,6 +131,7 @@ def _needs_all_pairs(nodes: Sequence[str], results: Sequence[PairResult]) -> boo
 
 def _find_slow(results: Sequence[PairResult]) -> dict[str, str]:
     """Return the nodes that were slow in every pair, even with a partner that was fast in another."""
+    # For each node, its bytes per second with each partner.
     partners: dict[str, dict[str, int]] = {}
     for result in results:
         if result.bytes_per_s:
@@ -137,12 +141,12 @@ def _find_slow(results: Sequence[PairResult]) -> dict[str, str]:
 
     best = {node: max(measured.values()) for node, measured in partners.items()}
     usual = median_high(best.values()) if best else 0
-    below = {node for node in best if SLOW_FACTOR * best[node] < usual}
+    slow_nodes = {node for node in best if SLOW_FACTOR * best[node] < usual}
     return {
         node: f"at most {format_size(best[node])}/s with {' and '.join(partners[node])}, "
         f"where other nodes reach {format_size(usual)}/s"
-        for node in sorted(below)
-        if not below.issuperset(partners[node])
+        for node in sorted(slow_nodes)
+        if not slow_nodes.issuperset(partners[node])
     }
 
 
@@ -150,7 +154,7 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
     """Return the verdict for the results of both rounds."""
     passed = {node for result in results if result.passed for node in result.nodes}
     # A failed computation counts against a node only if some node has got past that stage.
-    computed = any(outcome.stage in {"all-reduce", "done"} for result in results for outcome in result.outcomes)
+    has_any_computed = any(outcome.stage in {"all-reduce", "done"} for result in results for outcome in result.outcomes)
 
     faulty: dict[str, str] = {}
     problems = dict.fromkeys(nodes, "it had no partner")
@@ -159,9 +163,10 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
             if node in passed:
                 continue
             problems[node] = f"with {partner}, {result.problem}"
-            if own_outcome.stage == "compute" and computed:
+            if own_outcome.stage == "compute" and has_any_computed:
                 faulty[node] = own_outcome.describe()
             elif result.failed and partner in passed and all(outcome.stage != "compute" for outcome in result.outcomes):
+                # Its all-reduce has failed with a partner that has passed with another node.
                 faulty[node] = problems[node]
 
     return CheckVerdict(
@@ -204,13 +209,13 @@ class PairTest:
         has_not_started = failure is not None and failure.stage == "startup"
 
         if failure is not None and self.reducing.keys() >= set(awaited):  # the other waits for a partner that is gone
-            missing = CheckOutcome("all-reduce", failure.error)
+            assumed_outcome = CheckOutcome("all-reduce", failure.error)
         elif awaited and not has_not_started and now < self.deadline and all(map(is_present, awaited)):
             return
         else:
-            missing = _NO_ANSWER
+            assumed_outcome = _NO_ANSWER
 
-        first, second = (self.outcomes.get(node, missing) for node in self.nodes)
+        first, second = (self.outcomes.get(node, assumed_outcome) for node in self.nodes)
         self.result = PairResult(self.nodes, (first, second))
 
 
@@ -251,16 +256,22 @@ class Check:
             running = [test for test in running if test.reducing_s(now) is not None]  # only a link is in question
 
         limit_s = self._overdue_after_s()
+        # Keep waiting unless every unfinished test is overdue.
         if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
             return None
 
         if self._round < ROUNDS:
             self._begin_round(second_round(self._nodes, results), now)
             return self.poll(now, is_present)
-        certain = evaluate(self._nodes, results)
-        return self._set_aside(certain, results, running, limit_s) if running and limit_s else certain
+        verdict_of_finished = evaluate(self._nodes, results)
+        return (
+            self._set_aside(verdict_of_finished, results, running, limit_s)
+            if running and limit_s
+            else verdict_of_finished
+        )
 
     def _are_nodes_cleared(self, results: Sequence[PairResult]) -> bool:
+        """Return whether every node has passed with some partner, and no bandwidth remains to be compared."""
         all_passed = len(evaluate(self._nodes, results).passed) == len(self._nodes)
         return all_passed and not _in_slow_pairs(results) and not _needs_all_pairs(self._nodes, results)
 
@@ -280,11 +291,12 @@ class Check:
         self, certain: CheckVerdict, results: Sequence[PairResult], overdue: Sequence[PairTest], limit_s: float
     ) -> CheckVerdict | None:
         """Return the verdict if the job can do without every node that the overdue tests could still blame."""
+        # Judge the check as if all overdue tests had failed.
         late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
-        worst = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
+        worst_case = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
 
-        undecided = any(node in worst.unclear for test in overdue for node in test.nodes)
-        if undecided or self._can_replace is None or not self._can_replace(worst.faulty):
+        undecided = any(node in worst_case.unclear for test in overdue for node in test.nodes)
+        if undecided or self._can_replace is None or not self._can_replace(worst_case.faulty):
             return None
-        aside = {node: problem for node, problem in worst.faulty.items() if node not in certain.faulty}
-        return replace(worst, faulty=certain.faulty, set_aside=aside)
+        aside = {node: problem for node, problem in worst_case.faulty.items() if node not in certain.faulty}
+        return replace(worst_case, faulty=certain.faulty, set_aside=aside)

@@ -14,9 +14,11 @@ from zrun.decisions.events import Event, JoinAllowed, NodeCleared, NodeJoined, N
 
 STRIKES: Final = 3
 WITHIN_S: Final = 3600.0
+"""A node is quarantined if it gets STRIKES strikes within this time."""
 QUARANTINE_S: Final = 600.0
 """The duration of a node's first quarantine, which doubles each time."""
 LONGEST_S: Final = 4 * 3600.0
+"""The limit of that doubling."""
 
 
 @dataclass(slots=True)
@@ -28,7 +30,9 @@ class JoinToken:
 
     until: float
     node: str = ""
+    """The node that has used the token; empty while it is unused."""
     boot: str = ""
+    """The id of the start of that node's agent, its *incarnation*."""
 
 
 @dataclass(slots=True)
@@ -51,11 +55,12 @@ class NodeRegistry:
     invitations: dict[str, JoinToken] = field(default_factory=dict)
     """By the digest of the join token."""
     conduct: dict[str, FaultHistory] = field(default_factory=dict)
-    """By node."""
+    """The fault history of each node, by its name."""
 
     def handle(self, event: Event, now: float) -> None:
         match event:
             case JoinAllowed():
+                # A new token has been issued. Expired tokens are dropped on this occasion.
                 self.invitations = {digest: token for digest, token in self.invitations.items() if token.until > now}
                 self.invitations[event.digest] = JoinToken(now + event.valid_s)
             case NodeJoined():
@@ -72,21 +77,22 @@ class NodeRegistry:
 
     def strike(self, node: str, why: str, now: float, *, hardware: bool = False) -> None:
         """Record a fault, and quarantine the node after a hardware fault or STRIKES faults within WITHIN_S."""
-        conduct = self.conduct.setdefault(node, FaultHistory())
-        conduct.strikes = [(at, reason) for at, reason in conduct.strikes if at > now - WITHIN_S] + [(now, why)]
-        conduct.hardware = hardware
-        if (hardware or len(conduct.strikes) >= STRIKES) and now >= conduct.until:
-            conduct.until = now + min(QUARANTINE_S * 2**conduct.times, LONGEST_S)
-            conduct.times += 1
+        history = self.conduct.setdefault(node, FaultHistory())
+        history.strikes = [(at, reason) for at, reason in history.strikes if at > now - WITHIN_S] + [(now, why)]
+        history.hardware = hardware
+        # A strike during a quarantine does not extend it.
+        if (hardware or len(history.strikes) >= STRIKES) and now >= history.until:
+            history.until = now + min(QUARANTINE_S * 2**history.times, LONGEST_S)
+            history.times += 1
 
     def closed(self, node: str, now: float) -> str:
         """Return why the node is quarantined, or "" if it is not."""
-        conduct = self.conduct.get(node)
-        if conduct is None or now >= conduct.until:
+        history = self.conduct.get(node)
+        if history is None or now >= history.until:
             return ""
-        if conduct.hardware:
-            return f"quarantined after a hardware fault ({conduct.strikes[-1][1]})"
-        return f"quarantined after {len(conduct.strikes)} faults within an hour (the last: {conduct.strikes[-1][1]})"
+        if history.hardware:
+            return f"quarantined after a hardware fault ({history.strikes[-1][1]})"
+        return f"quarantined after {len(history.strikes)} faults within an hour (the last: {history.strikes[-1][1]})"
 
     def refusal(self, digest: str, node: str, boot: str, now: float) -> str:
         """Return why the join token is invalid for this agent, or "" if it is valid."""

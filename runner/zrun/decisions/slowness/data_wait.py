@@ -16,18 +16,22 @@ from zrun.wire.findings import Finding
 
 CODE: Final = "waits-for-data"
 MIN_SHARE: Final = 0.25
+"""The threshold: the share of the time from which a wait counts as high."""
 MIN_HALF_S: Final = 10.0
 MAX_HALF_S: Final = 300.0
 MIN_HALF_STEPS: Final = 5
+"""These three bound each half of the stretch of time that is judged; see `DataWaitDetector`."""
 _ALIKE: Final = 0.85
 """The least ratio of the halves' shares. Otherwise the share is still moving, as while a cache fills."""
 _READINGS_PER_HALF: Final = 10
 _WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
+"""Withdraws an earlier finding with the same code."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
     mean: Account
+    """The mean of the ranks' accounts."""
     data_s: tuple[float, ...]
     """Each rank's wait for data."""
 
@@ -54,6 +58,7 @@ class DataWaitDetector:
         self._readings: deque[_Reading] = deque(maxlen=8 * _READINGS_PER_HALF)
         self._origin: _Reading | None = None
         self._epoch_starts: deque[_Reading] = deque(maxlen=3)
+        """The readings at the last three starts of an epoch, which enclose the last two epochs."""
 
     def look(self, accounts: Mapping[int, Account], loader: LoaderInfo | None) -> list[Finding]:
         """Take the accounts, always of the same ranks, and return the finding or its withdrawal if either holds."""
@@ -64,13 +69,14 @@ class DataWaitDetector:
             self._epoch_starts.append(last)
 
         half_s = min(MAX_HALF_S, max(MIN_HALF_S, last.mean.total_s / 4))
-        latest = last.mean.since(self._readings[-1].mean)
-        if latest.steps < 1 or latest.total_s < half_s / _READINGS_PER_HALF / 2:
+        since_previous = last.mean.since(self._readings[-1].mean)
+        # Readings that follow too closely are dropped, so that those in the queue span a whole stretch.
+        if since_previous.steps < 1 or since_previous.total_s < half_s / _READINGS_PER_HALF / 2:
             return []
         self._readings.append(last)
 
         # The accounts do not count epochs, so a notable wait for the workers stands for the start of one.
-        begins_epoch = latest.share(Part.WORKERS) >= MIN_SHARE / 2
+        begins_epoch = since_previous.share(Part.WORKERS) >= MIN_SHARE / 2
         if begins_epoch:
             self._epoch_starts.append(last)
         if begins_epoch and self._starts_slowly(self._origin, last):
@@ -85,11 +91,12 @@ class DataWaitDetector:
 
         if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
             return [_WITHDRAWN]
-        is_high = min(earlier, later, latest.share(Part.DATA)) >= MIN_SHARE
+        is_high = min(earlier, later, since_previous.share(Part.DATA)) >= MIN_SHARE
         is_steady = min(earlier, later) >= _ALIKE * max(earlier, later)
         return _if_widespread(first, last, loader) if is_high and is_steady else []
 
     def _starts_slowly(self, origin: _Reading, last: _Reading) -> bool:
+        """Return whether the wait for the loader's workers is high overall, and in each of the last two epochs."""
         whole = last.mean.since(origin.mean)
         epochs = [end.mean.since(begin.mean) for begin, end in pairwise(self._epoch_starts)]
         is_enough = len(epochs) == 2 and whole.total_s >= 2 * MIN_HALF_S
@@ -112,6 +119,7 @@ def _if_widespread(first: _Reading, last: _Reading, loader: LoaderInfo | None) -
     """Return the finding for this stretch, unless the wait is that of only a few ranks."""
     stretch = last.mean.since(first.mean)
     median_wait_s = median_low(end - begin for begin, end in zip(first.data_s, last.data_s, strict=True))
+    # If only a few ranks wait, the median is far below the mean.
     return [_describe(stretch, first.mean.steps, loader)] if median_wait_s >= _data_s(stretch) / 2 else []
 
 

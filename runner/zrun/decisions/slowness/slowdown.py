@@ -25,12 +25,13 @@ MIN_WINDOW_S: Final = 0.75
 """Readings come about once a second."""
 MAX_WINDOW_S: Final = 15.0
 _WINDOWS_PER_ATTEMPT: Final = 200
+"""A window lasts the attempt's age divided by this number, within MIN_WINDOW_S and MAX_WINDOW_S."""
 _MAX_EARLIER_WINDOWS: Final = 100
 _CHANGED_SHARE: Final = 0.9
-"""The share of the recent windows that must be on the new side."""
+"""The share of the recent windows that must be closer to the new speed than to the old one."""
 _STANDARD_ERRORS: Final = 5.0
 _ERROR_OF_MEDIAN: Final = 1.3
-"""The standard error of the median of n normal values, times the root of n, over their median successive difference."""
+"""For n normal values, the median's standard error is this factor * median(|successive differences|) / sqrt(n)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,8 @@ class _Window:
 
 @dataclass(frozen=True, slots=True)
 class _Reported:
+    """A slowdown that has not been withdrawn, with the level from before it."""
+
     finding: Finding
     usual_level: float
 
@@ -62,6 +65,7 @@ class SlowdownDetector:
         self.steady_since = 0
         """The step at which the speed last changed, or 0."""
         self._last: Account | None = None
+        """The account at which the unfinished window began."""
         self._windows: list[_Window] = []
         self._reported: list[_Reported] = []
 
@@ -78,15 +82,16 @@ class SlowdownDetector:
         return findings
 
     def _add_window(self, mean: Account) -> bool:
-        last = self._last = self._last or mean
-        spent = mean.since(last)
+        """Close the unfinished window if it has enough steps and seconds, and return whether it was closed."""
+        window_start = self._last = self._last or mean
+        spent = mean.since(window_start)
         training_s = spent.total_s - spent.parts_s[Part.EVAL]
         window_s = min(MAX_WINDOW_S, max(MIN_WINDOW_S, mean.total_s / _WINDOWS_PER_ATTEMPT))
         if spent.steps < MIN_WINDOW_STEPS or training_s < window_s:
             return False
 
         self._last = mean
-        self._windows.append(_Window(last.steps, spent, math.log(training_s / spent.steps)))
+        self._windows.append(_Window(window_start.steps, spent, math.log(training_s / spent.steps)))
         if len(self._windows) > _MAX_EARLIER_WINDOWS + 2 * RECENT_WINDOWS:
             # Thin out the older ones, but keep the first: they show a slowdown that has crept in.
             del self._windows[_MAX_EARLIER_WINDOWS // 2 : _MAX_EARLIER_WINDOWS : 2]
@@ -100,10 +105,12 @@ class SlowdownDetector:
     def _take_change(self, usual: float, now: float) -> list[Finding]:
         """Adopt the new level as the usual one, and return a finding if it is slower."""
         windows = self._windows
-        first = _first_changed([window.level for window in windows], usual, now)
-        before = windows[:first]
-        self._windows = windows[first + 1 :]  # the first may hold steps of both speeds
-        self.steady_since = _step_of_change(windows[first - 1 : first + 1], math.exp(usual), math.exp(now))
+        change_index = _first_changed([window.level for window in windows], usual, now)
+        before = windows[:change_index]
+        self._windows = windows[change_index + 1 :]  # the first may hold steps of both speeds
+        self.steady_since = _step_of_change(
+            windows[change_index - 1 : change_index + 1], math.exp(usual), math.exp(now)
+        )
 
         if now < usual:
             return []
@@ -123,11 +130,12 @@ def _has_changed(earlier: Sequence[float], recent: Sequence[float]) -> bool:
     if abs(change) < math.log(MIN_FACTOR):
         return False
 
-    changed = sum((level - usual) / change > 1 / 2 for level in recent)
+    changed_windows = sum((level - usual) / change > 1 / 2 for level in recent)
     error = math.hypot(_error_of_median(earlier), _error_of_median(recent))
+    # A second estimate of the same error, with the noise taken from all windows together.
     pooled_error = _error_of_median([*earlier, *recent]) * math.sqrt(1 + len(recent) / len(earlier))
     is_beyond_noise = abs(change) >= _STANDARD_ERRORS * max(error, pooled_error)  # a few windows may agree by chance
-    return changed >= _CHANGED_SHARE * len(recent) and is_beyond_noise
+    return changed_windows >= _CHANGED_SHARE * len(recent) and is_beyond_noise
 
 
 def _error_of_median(levels: Sequence[float]) -> float:
@@ -150,12 +158,13 @@ def _step_of_change(windows: Sequence[_Window], usual_s: float, now_s: float) ->
     """
     steps = sum(window.spent.steps for window in windows)
     seconds = sum(window.spent.steps * math.exp(window.level) for window in windows)
-    changed = min(steps, max(0.0, (seconds - steps * usual_s) / (now_s - usual_s)))
-    return round(windows[0].first_step + steps - changed) + 1
+    steps_at_new_speed = min(steps, max(0.0, (seconds - steps * usual_s) / (now_s - usual_s)))
+    return round(windows[0].first_step + steps - steps_at_new_speed) + 1
 
 
 def _per_step(windows: Sequence[_Window]) -> dict[str, float]:
     """Return each part's seconds per step, without evaluations and the slowest windows, which hold the pauses."""
+    # Keep the fastest 90 % of the windows, rounded to the nearest number.
     ordinary = sorted(windows, key=lambda window: window.level)[: math.ceil(0.9 * len(windows) - 0.5)]
     spent = sum_accounts([window.spent for window in ordinary])
     return {name: seconds / spent.steps for name, seconds in spent.seconds().items() if name != "eval"}
@@ -167,13 +176,13 @@ def _describe(step: int, before: Sequence[_Window], after: Sequence[_Window]) ->
     usual_s = sum(usual.values())
     now_s = sum(now.values())
 
-    part = max(now, key=lambda name: now[name] - usual[name])
-    label = "the time of reads that may overlap GPU work" if part == "unknown" else LABELS[part]
+    most_grown_part = max(now, key=lambda name: now[name] - usual[name])
+    label = "the time of reads that may overlap GPU work" if most_grown_part == "unknown" else LABELS[most_grown_part]
     text = (
         f"steps take {now_s / usual_s:.1f} x as long since step {step} ({_format(usual_s)} to {_format(now_s)}); "
-        f"{label} grew from {_format(usual[part])} to {_format(now[part])}"
+        f"{label} grew from {_format(usual[most_grown_part])} to {_format(now[most_grown_part])}"
     )
-    evidence = {"step": step, "part": part, "usual_step_s": round(usual_s, 6), "step_s": round(now_s, 6)}
+    evidence = {"step": step, "part": most_grown_part, "usual_step_s": round(usual_s, 6), "step_s": round(now_s, 6)}
     return Finding("slow", CODE, text, subject=f"step {step}", evidence=evidence)
 
 

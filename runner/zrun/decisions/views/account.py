@@ -13,6 +13,7 @@ from zrun.core.strings.formatting import format_duration
 from zrun.decisions.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
 IDLE_PAUSE_S: Final = 10.0
+"""A suspected hang is announced after this long, or after BUSY_PAUSE_S if the suspect appears to be working."""
 BUSY_PAUSE_S: Final = 30.0
 """Shorter pauses are common on a busy machine, so they are recorded but not announced."""
 COST_PARTS: Final = {
@@ -31,6 +32,7 @@ def is_notable(incident: IncidentFields, now_s: float | None) -> bool:
     until = incident["closed_at_s"] or now_s
     if not incident["suspicion"] or not until:
         return True
+    # The pause began `detected_s` before the incident was opened.
     paused_s = (incident["detected_s"] or 0.0) + until - incident["opened_at_s"]
     return paused_s >= (BUSY_PAUSE_S if incident["busy"] else IDLE_PAUSE_S)
 
@@ -72,11 +74,12 @@ def without_cause(text: str, cause: str) -> str:
     if not cause or cause not in text:
         return text
     rest = text.replace(f" ({cause})", "").replace(f"meanwhile {cause}", "").replace(cause, "")
+    # The removal may leave two separators in a row, as in "stopped; : not retried".
     return re.sub(r"([:;]) [:;]", r"\1", rest).strip(":; ")
 
 
 def summarize_cost(incident: IncidentFields) -> list[str]:
-    """Return the known ones of `detected in 0.1s`, `recovered in 4.0s` and `3 steps lost`."""
+    """Return phrases such as `detected in 0.1s`, `recovered in 4.0s` and `3 steps lost`, omitting unknown values."""
     times = (("detected", incident["detected_s"]), ("recovered", incident["recovered_s"]))
     parts = [f"{verb} in {format_duration(seconds)}" for verb, seconds in times if seconds is not None]
     if (lost := incident["steps_lost"]) is not None:
@@ -96,7 +99,7 @@ def itemize_cost(cost: IncidentCost | None) -> str:
 
 
 def describe_skipped(entry: str) -> str:
-    """Describe one entry of a job's quarantine."""
+    """Describe one entry of a job's quarantine, which lists the samples, batches and steps that zrun leaves out."""
     if (sample := BadSample.parse(entry)) is not None:
         return f"{sample.label} is replaced by another from now on"
     return f"{name_skipped(entry)} is skipped from now on"
@@ -106,4 +109,5 @@ def name_skipped(entry: str) -> str:
     """Return the sample, step or batch that an entry of a job's quarantine stands for."""
     if (sample := BadSample.parse(entry)) is not None:
         return sample.label
+    # Under Trainer and Lightning, an entry has only a step's number, such as s001840.
     return f"step {ordinal_of(entry)}" if names_ordinal(entry) else f"batch {entry}"

@@ -15,7 +15,11 @@ from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentS
 
 
 class ViewCache:
-    """The cache of one job. Results are shared: callers may only set `at`, which always gets the same value."""
+    """The cached views of one job, by the number of the attempt or incident.
+
+    All callers get the same dictionaries, and must not change them. The exception is the timestamp `at`, which always
+    gets the same value.
+    """
 
     def __init__(self) -> None:
         self._attempts: dict[int, AttemptStatus] = {}
@@ -29,13 +33,14 @@ class ViewCache:
 
     def attempts(self, job: Job, now: float | None, wall_clock: WallClock) -> list[AttemptStatus]:
         # The newest incident of each attempt is the one that ended it.
-        ended = {incident.attempt: incident for incident in job.incidents if not incident.suspicion}
+        ending_incidents = {incident.attempt: incident for incident in job.incidents if not incident.suspicion}
         return [
-            self._attempts.get(attempt.number) or self._attempt(job, attempt, ended, now, wall_clock)
+            self._attempts.get(attempt.number) or self._attempt(job, attempt, ending_incidents, now, wall_clock)
             for attempt in job.attempts
         ]
 
     def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
+        """Build an incident's view, and cache it if it can no longer change."""
         view = incident_summary(job, incident, wall_clock)
         if _final(job, incident.attempt):
             self._incidents[incident.number] = view
@@ -77,6 +82,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
     """Summarize an attempt, without its rank exits."""
     end = attempt.ended_at if attempt.ended_at is not None else now
     resumed = _resumed(attempt)
+    # In a refusal, zrun has ended the attempt on purpose, so that the next one resumes in another way.
     is_refused = attempt.incident is not None and job.incidents[attempt.incident - 1].fault is FaultClass.REFUSAL
 
     return {
@@ -108,6 +114,8 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
 
 
 def _resumed(attempt: AttemptRecord) -> ResumedFrom | None:
+    """Return the step and the tier (disk, memory or peer) from which the attempt has resumed, if it has."""
+    # The attempt has taken no step, so only a node's report of the restore is known.
     if attempt.resumed_step is None and attempt.restored is not None:
         step, tier = attempt.restored
         return {"tier": tier or "disk", "step": step}

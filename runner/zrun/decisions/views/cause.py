@@ -34,6 +34,7 @@ _EXHAUSTED: Final = {
 _ABSENT: Final = frozenset({"not-arrived", "in-loader", "gil-held", "uninterruptible"})
 """The kinds of hang in which the suspects are in no collective."""
 _IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid \d+\)")
+"""Matches the ` #17` after a collective, `, batch e2-s001840-7f3a9c21` and ` (pid 123)`."""
 
 
 def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str, list[str]]:
@@ -72,6 +73,7 @@ def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
     """List the groups of ranks, and the first error that says more than that a peer is gone."""
     reasons = list_paths(verdict.paths)
     for failure in incident.failures:
+        # A weight below ECHO is that of an error of the rank's own.
         if failure.exception and weigh(failure) < Weight.ECHO:
             return [*reasons, truncate_line(f"rank {failure.rank} raised {failure.describe()}")]
         if failure.noticed and not failure.exception:  # a caught error may have sent the rank on its other path
@@ -82,10 +84,12 @@ def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
 def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
     during = " before the first step" if evidence.when is When.START else _DURING.get(evidence.when, "")
     text = f"{who} ran out of {_EXHAUSTED[evidence.cause]}{during}"
+    # `growth` is a leak that was measured before the failure.
     if failure.growth is not None:
         return f"{text}; likely cause: {_without_ids(failure.growth.history())}"
-    has_said_all = not failure.exception or parse_figures(failure.message or "") is not None
-    return text if has_said_all else f"{text}: {failure.describe()}"
+    # The error's text adds nothing after a kill, or if it is torch's message with the GPU's memory figures.
+    is_error_redundant = not failure.exception or parse_figures(failure.message or "") is not None
+    return text if is_error_redundant else f"{text}: {failure.describe()}"
 
 
 def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | None:
@@ -103,6 +107,7 @@ def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | Non
 
 
 def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
+    """Return the sentence for a hang, or None if the incident's headline has to do."""
     stall = incident.suspected
     failure = verdict.failure
     if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
@@ -123,6 +128,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
 
 
 def _describe_absence(stall: Suspected, evidence: Evidence) -> str:
+    """Return the words that follow "rank 2 hung": where the rank was, and where the others waited."""
     place = _DURING.get(evidence.when, "")
     if stall.kind == "in-loader":
         place = " in the data loader" + (f", whose worker was at {stall.loader_line}" if stall.loader_line else "")

@@ -59,14 +59,18 @@ class LiveReports:
     metrics: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     left_behind: Sequence[str] = ()
+    """Descriptions of processes or files that the nodes could not remove."""
     copies: Sequence[tuple[int, int] | None] = ()
     """(step, bytes) in the memory of each node of the newest attempt."""
     saves: SaveSeconds = field(default_factory=dict)
+    """The seconds for which saves have blocked training, by attempt."""
     standings: Callable[[str], Standings] = lambda _: {}
     """Returns the positions of a node's stalled ranks."""
     standstill: Standstill = ADVANCING
     missing_mirrors: Sequence[str] = ()
+    """Each node's reason for having no usable mirror; an empty text if all is well."""
     mirrored_step: int = 0
+    """The newest step of which every node holds its mirror, or 0."""
 
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
@@ -134,19 +138,19 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     """Group an attempt's identical rank exits, root cause first. Raises IndexError for an unknown attempt."""
     if (attempt := job.find_attempt(number)) is None:
         raise IndexError(number)
-    decisive = next(
+    ending_incident = next(
         (incident for incident in reversed(job.incidents) if incident.attempt == number and not incident.suspicion),
         None,
     )
 
     # A group takes the fields of ExitStatus from its first rank. `not cause` in the key sorts the root cause first.
-    shared = ExitStatus.__annotations__
+    status_keys = ExitStatus.__annotations__
     groups: dict[tuple[Any, ...], ExitGroup] = {}
-    for end in rank_exits_view(attempt, decisive):
-        key = (not end["cause"], end["exit_code"], end["signal"], end["reason"])
-        exit_status = {name: value for name, value in end.items() if name in shared}
+    for rank_exit in rank_exits_view(attempt, ending_incident):
+        key = (not rank_exit["cause"], rank_exit["exit_code"], rank_exit["signal"], rank_exit["reason"])
+        exit_status = {name: value for name, value in rank_exit.items() if name in status_keys}
         group = groups.setdefault(key, cast("ExitGroup", {**exit_status, "ranks": []}))
-        group["ranks"].append(end["rank"])
+        group["ranks"].append(rank_exit["rank"])
 
     return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]
 
@@ -158,6 +162,7 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     views = []
     for block, row in select_rows(reports.blocks, first, count):
         positions = reports.standings(block.node).get(row.rank, ())
+        # The "" stands for the name of a custom phase, which the packed rows do not carry.
         rank = rank_view(row, block.heard_s, "", positions, hung, reports.standstill.limit_s, over=job.over)
         view: PlacedRank = {"node": block.node, **rank}
         if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
@@ -167,7 +172,10 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
 
 
 def _root_cause_ranks(job: Job) -> list[int] | None:
-    """Return the root cause of the latest attempt's failure, or else the ranks that failed unasked; None if unknown."""
+    """Return the ranks that caused the latest attempt's failure, or None if that is unknown.
+
+    If no verdict names any, they are all ranks that have ended without zrun ending them.
+    """
     causes = (
         incident.verdict.alike
         for incident in reversed(job.incidents)
@@ -175,6 +183,7 @@ def _root_cause_ranks(job: Job) -> list[int] | None:
     )
     ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
     if cause := next(causes, ()):
+        # A rank that has exited early with code 0 may be the cause, but is not shown as failed.
         exited = {end.rank for end in ends if end.kind is FailureKind.EARLY}
         return [rank for rank in cause if rank not in exited]
     return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None

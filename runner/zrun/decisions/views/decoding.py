@@ -55,6 +55,7 @@ def last_incident(status: JobStatus) -> IncidentSummary:
 @cache
 def _decoder(shape: Any) -> _Decoder:
     """Build the function that turns any JSON value into one of type `shape`."""
+    # For `list[int]`, the origin is `list` and the arguments are `(int,)`.
     origin = get_origin(shape)
     arguments = get_args(shape)
 
@@ -72,18 +73,22 @@ def _decoder(shape: Any) -> _Decoder:
     if origin in (Union, UnionType):
         return _union_decoder(arguments)
 
+    # What remains is str, int, float or bool. Calling such a type gives its blank.
     accepted = _json_types(shape)
     blank = shape()
     return lambda data: data if isinstance(data, accepted) else blank
 
 
 def _view_decoder(shape: Any) -> _Decoder:
+    """Build the decoder of a TypedDict."""
     fields = [(key, _decoder(field), _if_absent(field)) for key, field in shape.__annotations__.items()]
 
     def decode_view(data: object) -> dict[str, Any]:
         view = dict(data) if isinstance(data, dict) else {}
         for key, decode_field, absent in fields:
             if absent is not None and key not in view:
+                # A missing key takes the value of an earlier key (`same_as`), which is decoded by now, or a fixed
+                # value.
                 view[key] = view[absent.same_as] if absent.same_as else absent.value
             view[key] = decode_field(view.get(key))
         return view
@@ -92,7 +97,7 @@ def _view_decoder(shape: Any) -> _Decoder:
 
 
 def _list_decoder(item_shape: Any) -> _Decoder:
-    """Items of another type are left out."""
+    """Build the decoder of a list, which leaves out the items of another type."""
     accepted = _json_types(item_shape)
     decode_item = _decoder(item_shape)
 
@@ -104,6 +109,7 @@ def _list_decoder(item_shape: Any) -> _Decoder:
 
 
 def _union_decoder(members: tuple[Any, ...]) -> _Decoder:
+    """Build a decoder that uses the first member type that fits. The blank is None if the union allows it."""
     choices = [(_json_types(member), _decoder(member)) for member in members if member is not NoneType]
     blank = None if NoneType in members else members[0]()
 
@@ -127,6 +133,7 @@ def _json_types(shape: Any) -> tuple[type, ...]:
 
 
 def _if_absent(field: Any) -> IfAbsent | None:
+    """Return the `IfAbsent` of a field such as `NotRequired[Annotated[bool, IfAbsent(True)]]`, if it has one."""
     if get_origin(field) is NotRequired:
         field = get_args(field)[0]
     return get_args(field)[1] if get_origin(field) is Annotated else None

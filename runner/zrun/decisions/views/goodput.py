@@ -51,9 +51,11 @@ def goodput(
     if total_s <= 0 or not any(map(_has_steps, job.attempts)):
         return None
 
-    trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill) - _total_saving_s(job, saves)
-    productive = min(trained, _total_productive_s(job, end, completed, standstill, saves))
-    return round(min(1.0, max(0.0, productive / total_s)), 4)
+    # Either figure may be too high. The first counts only the time in RUNNING, but includes steps that were lost. The
+    # second omits those steps, but runs to each attempt's end, so it includes suspensions and the teardown.
+    running_s = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill) - _total_saving_s(job, saves)
+    productive_s = min(running_s, _total_productive_s(job, end, completed, standstill, saves))
+    return round(min(1.0, max(0.0, productive_s / total_s)), 4)
 
 
 def time_by_cause(
@@ -85,6 +87,7 @@ def time_by_cause(
 
 
 def _in_stages(job: Job, end: float) -> dict[str, float]:
+    """Return the seconds by cause as far as the stages show them, including the current stage up to `end`."""
     spent = dict.fromkeys([*_CAUSE.values(), "again", "save", "hang", "unseen", _OVER], 0.0)
     for stage, seconds in job.in_stage.items():
         spent[_CAUSE.get(stage, _OVER)] += seconds
@@ -95,12 +98,15 @@ def _in_stages(job: Job, end: float) -> dict[str, float]:
 
 def _hung_s(job: Job, incident: Incident, end: float) -> float:
     """Return the time lost to a hang; zero for a false alarm."""
-    blind_s = incident.detected_s or 0.0
+    undetected_s = incident.detected_s or 0.0
+    # A confirmed fault is no longer a `suspicion`. It counts here only if it is a hang.
     if not incident.suspicion:
-        return blind_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
+        return undetected_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
+    # The hang is still suspected, so it lasts until now.
     if incident.closed_at is None:
-        return blind_s + end - incident.opened_at
-    return blind_s + incident.closed_at - incident.opened_at if is_unresolved(job, incident) else 0.0
+        return undetected_s + end - incident.opened_at
+    # The suspicion is closed: either the attempt was cut short while it stood (unresolved), or it was a false alarm.
+    return undetected_s + incident.closed_at - incident.opened_at if is_unresolved(job, incident) else 0.0
 
 
 def _hung_by_attempt(job: Job, end: float) -> dict[int, float]:
@@ -123,6 +129,7 @@ def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
     hung = _hung_by_attempt(job, end)
     for attempt, span in _standstills(job, standstill):
         goes_on = attempt is job.current and job.stage is Stage.RUNNING
+        # The job was last seen RUNNING at `span.until`, and has left that stage within one sampling interval (EVERY_S).
         until = end if goes_on else min(end, span.until + EVERY_S)
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
     return sum(hung.values())
@@ -137,6 +144,7 @@ def _has_steps(attempt: AttemptRecord) -> bool:
 
 
 def _unseen_s(job: Job, end: float) -> float:
+    """Return the running time of the attempts in which zrun has seen no step."""
     return sum(
         max(0.0, (end if attempt.ended_at is None else attempt.ended_at) - attempt.started_at)
         for attempt in job.attempts
@@ -145,8 +153,11 @@ def _unseen_s(job: Job, end: float) -> float:
 
 
 def _total_productive_s(job: Job, end: float, completed: int, standstill: Standstill, saves: SaveSeconds) -> float:
+    """Return the time that all attempts have spent on steps that were kept."""
     hung = _hung_by_attempt(job, end)
     for attempt, span in _standstills(job, standstill):
+        # Unlike in `_total_hung_s`, a standstill counts until the attempt's end. It is subtracted from a duration that
+        # also runs until then, and not from the time in RUNNING.
         until = end if attempt.ended_at is None else attempt.ended_at
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
 
@@ -166,11 +177,12 @@ def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, com
     is_latest = index == len(attempts) - 1
     reached = max(attempt.completed, completed if is_latest else 0)
     seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - idle_s)
-    first = (attempt.first_step or 1) - 1
-    steps = reached - first
+    steps_before = (attempt.first_step or 1) - 1
+    steps = reached - steps_before
     if is_latest or steps <= 0:
         return seconds
 
-    origins = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
-    resumed_step = next((step for step in origins if step is not None), reached)
-    return seconds * max(0.0, min(1.0, (resumed_step - first) / steps))
+    # The first later attempt with a known starting point shows how many steps were kept. Without one, all were.
+    starting_steps = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
+    resumed_step = next((step for step in starting_steps if step is not None), reached)
+    return seconds * max(0.0, min(1.0, (resumed_step - steps_before) / steps))

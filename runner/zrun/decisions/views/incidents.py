@@ -30,6 +30,7 @@ WallClock = Callable[[float], str | None]
 LONGEST: Final = 4000
 """Maximum length of a string. The full text is in the node's logs."""
 _TAIL: Final = 1000
+"""How many of those characters are taken from the end of an overlong string."""
 _LAST_LINES: Final = 10
 _T = TypeVar("_T")
 
@@ -63,8 +64,10 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     description, details = describe_cause(job, incident, nodes)
     growth = failure.growth if failure is not None else None
     where = _first(failure.where if failure else None, stall.where if stall else None)
-    by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
-    has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
+    # If zrun has ended the rank, its exit code and signal say nothing about the cause. Nor does its error code, unless
+    # that says that a save was cut off.
+    is_ended_by_zrun = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
+    has_code = failure is not None and (not is_ended_by_zrun or failure.code == ErrorCode.SAVE_CUT_OFF)
 
     rank: int | None = None
     ranks: list[int] = []
@@ -87,8 +90,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "ranks": ranks,
             "node": node,
             "nodes": nodes,
-            "exit_code": failure.exit_code if failure and not by_us else None,
-            "signal": failure.signal if failure and not by_us else None,
+            "exit_code": failure.exit_code if failure and not is_ended_by_zrun else None,
+            "signal": failure.signal if failure and not is_ended_by_zrun else None,
             "code": failure.code if failure and has_code else incident.fault.value,
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
@@ -174,8 +177,8 @@ def hung_ranks(job: Job) -> frozenset[int]:
     incident = job.open_incident
     if incident is None or incident.suspected is None or incident.attempt != job.attempt:
         return frozenset()
-    hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
-    return frozenset(incident.suspected.ranks if hung else ())
+    is_hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
+    return frozenset(incident.suspected.ranks if is_hung else ())
 
 
 def is_unresolved(job: Job, incident: Incident) -> bool:
@@ -183,10 +186,12 @@ def is_unresolved(job: Job, incident: Incident) -> bool:
     attempt = job.find_attempt(incident.attempt) if incident.suspicion else None
     if attempt is None or attempt.ended_at is None or attempt.outcome == "finished":
         return False
+    # The same event has closed the incident and ended the attempt. A false alarm would have been closed earlier.
     return incident.closed_at == attempt.ended_at
 
 
 def _path_views(incident: Incident) -> list[dict[str, Any]]:
+    """Return the groups of ranks that have taken different paths through the script, if any have."""
     paths: Sequence[RankPath] = ()
     if incident.verdict is not None:
         paths = incident.verdict.paths
@@ -199,8 +204,8 @@ def _stall_of_culprit(incident: Incident) -> Suspected | None:
     """Return the suspicion, unless the cause has turned out to be the failure of another rank."""
     verdict = incident.verdict
     stall = incident.suspected
-    is_of_others = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}
-    return None if is_of_others else stall
+    blames_other_rank = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}
+    return None if blames_other_rank else stall
 
 
 def _collective(incident: Incident) -> str | None:
@@ -222,6 +227,7 @@ def _is_lost_node_unknown(job: Job, incident: Incident) -> bool:
     """Whether several nodes have gone together with the coordinator, so that nobody has seen which one failed."""
     if incident.fault is not FaultClass.NODE or len(incident.lost_nodes) < 2:
         return False
+    # These are the nodes that have not reported since a new launch took over the unfinished job.
     return any(attempt.missing_since_launch for attempt in job.attempts if attempt.number == incident.attempt)
 
 

@@ -64,8 +64,9 @@ def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Not
     until = incident.closed_at if incident.closed_at is not None else now
     if incident.suspicion and until - incident.opened_at < SUSPICION_S:
         return
-    ending = incident is job.open_incident and job.stage in {Stage.SETTLING, Stage.ENDING}
-    if ending and now - incident.opened_at - incident.stood_s < EVIDENCE_S:
+    is_being_ended = incident is job.open_incident and job.stage in {Stage.SETTLING, Stage.ENDING}
+    # zrun began to end the attempt `stood_s` after the incident was opened.
+    if is_being_ended and now - incident.opened_at - incident.stood_s < EVIDENCE_S:
         return
 
     word = "may be hung" if incident.suspicion else "is hung"
@@ -85,7 +86,10 @@ def _finding(job: Job, record: FindingRecord) -> Notification:
 
 
 def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
-    """An attempt that is still loading counts as running. In a job that has made steps, its first one will follow."""
+    """Return whether the restart's notification should wait for the attempt's first step.
+
+    An attempt that is still loading already counts as started. If the job has made steps before, one will follow.
+    """
     return not attempt.first_step and attempt.ended_at is None and job.best_step > 0
 
 
@@ -101,8 +105,10 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
 
     why = f" ({attempt.cause or 'launched again'})"
     facts = dict[str, Any](attempt=attempt.number, step=step)
-    if before := [other for other in job.incidents if other.attempt == previous.number and not other.suspicion]:
-        incident = before[-1]
+    if previous_faults := [
+        other for other in job.incidents if other.attempt == previous.number and not other.suspicion
+    ]:
+        incident = previous_faults[-1]
         why = f" after {incident.headline}"
         recovered_s = incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
@@ -117,18 +123,19 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
 
 def _end(job: Job, ended_at: float) -> Notification:
     """Report the result. The key includes the time, because a resumed job ends again."""
-    word = job.state.value.lower()
+    category = job.state.value.lower()
     text = _cut(f"{job.job} {job.state}: {job.reason}")
     facts: dict[str, Any] = {"attempt": job.attempt, "step": job.best_step or None}
     if (number := fatal_incident(job)) is not None:
         incident = incident_summary(job, job.incidents[number - 1])
+        # The job's reason repeats the headline. They are split so that a long headline cannot push out the decision.
         decision = without_cause(job.reason, incident["headline"])
         text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
         facts |= {"where": incident["where"], "next": next_step(job)}
 
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
     facts["skipped_batches"] = ", ".join(job.quarantined) or None
-    return Notification(f"{word}-{ended_at:.3f}", word, text, _known(facts))
+    return Notification(f"{category}-{ended_at:.3f}", category, text, _known(facts))
 
 
 def _known(facts: dict[str, Any]) -> dict[str, Any]:
@@ -136,6 +143,6 @@ def _known(facts: dict[str, Any]) -> dict[str, Any]:
 
 
 def _cut(text: str, ending: str = "") -> str:
-    """Join the two within LONGEST. The ending keeps up to half of that."""
+    """Return `text + ending`, cut to LONGEST characters. The ending keeps up to half of that length."""
     ending = truncate(ending, LONGEST // 2)
     return truncate(text, LONGEST - len(ending)) + ending

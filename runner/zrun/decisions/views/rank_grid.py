@@ -38,7 +38,7 @@ TABLE: Final = np.dtype(
         ("meeting", "u1"),
     ]
 )
-"""core/ipc/rows.py's ROW."""
+"""The layout of a *row*, one rank's heartbeat, for NumPy. It must match ROW in core/ipc/rows.py."""
 assert TABLE.itemsize == ROW.size
 MAX_UNHEALTHY: Final = 50
 """Unhealthy ranks that are also listed individually."""
@@ -93,14 +93,16 @@ def ranks_view(
     `blamed` names the root cause, other failed ranks are shown as absent.
     """
     rows = _joined(blocks)
-    known = rows["rank"] < LARGEST_WORLD
-    rows = rows[known]
+    # A row with an absurd rank is dropped, because the highest rank sets the size of the arrays.
+    is_plausible = rows["rank"] < LARGEST_WORLD
+    rows = rows[is_plausible]
     size = max(world, int(rows["rank"].max()) + 1 if len(rows) else 0)
 
     cells = np.zeros(size, "u1")
     waits = np.zeros(size, "u1")
     reported_cells = _cells(rows, over=over)
-    silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[known]
+    # A block has the rows of one node. Repeat each node's flag for all of its rows.
+    silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[is_plausible]
     reported_cells[silent.astype(bool) & (reported_cells < Cell.FAILED)] = Cell.SILENT
     cells[rows["rank"]] = reported_cells
     # The 16-bit wait share is scaled to the bytes 1 to 255.
@@ -111,6 +113,7 @@ def ranks_view(
     cells[[rank for rank in suspects if rank < size]] = Cell.SUSPECT
 
     unhealthy = np.flatnonzero(cells >= UNHEALTHY)
+    # The worst states come first, and equal states stay in the order of their ranks.
     worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]
     return {
         "count": size,
@@ -127,6 +130,7 @@ def _joined(blocks: Sequence[NodeRows]) -> NDArray[Any]:
 
 
 def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
+    """Return each row's state byte. If the job is `over`, no rank is alive, whatever its last row says."""
     flags = rows["flags"]
     cells: _U8 = _CELLS[rows["phase"]]
     # Each of these overrides those before it.
@@ -146,6 +150,7 @@ def _runs(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
     """Merge neighbouring nodes of one size: [(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]."""
     runs: list[list[int]] = []
     for first, count in ranges:
+        # A run is [first rank, ranks per node, nodes]. Extend the last run if this node has its size and follows it.
         if runs and runs[-1][1] == count and runs[-1][0] + count * runs[-1][2] == first:
             runs[-1][2] += 1
         else:

@@ -14,7 +14,9 @@ from zrun.core.ipc.rows import ROW, RankRow, RowFlag
 from zrun.decisions.views.standstill import Motion
 
 LARGEST_WORLD: Final = 1 << 20
+"""A reported rank at or above this number is taken for invalid."""
 _IDLE_CORES: Final = 0.1
+"""A rank that uses less than this share of a core is not computing."""
 _PACE: Final = struct.Struct("<8xQ16xf20xBxH4x")
 """Picks these fields out of a packed row: step, step time, phase and flags."""
 _MOTION: Final = struct.Struct("<8xQQf4xfff12xBxH4x")
@@ -39,6 +41,7 @@ class NodeRows:
     node: str
     rows: bytes
     heard_s: float = 0.0
+    """The age of the node's report."""
     silent: bool = False
     planned: int = 0
 
@@ -64,8 +67,8 @@ def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
     first = 0
     for block in blocks:
         # A row begins with its rank.
-        reported = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
-        first = reported if reported < LARGEST_WORLD else first
+        reported_first = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
+        first = reported_first if reported_first < LARGEST_WORLD else first
         count = block.count or block.planned
         ranges.append((first, count))
         first += count
@@ -78,6 +81,8 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
         return Pace()
 
     completed_steps = []
+    # A row has the step that the rank is in, so the step before is complete. STEPPING is set once the rank has
+    # completed any step in this attempt.
     for step, _, phase, flags in rows:
         if not flags & _STEPPING:
             completed_steps.append(0)
@@ -98,7 +103,9 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     quiet_times: list[float] = []
     idle = True
     for block in blocks:
-        for step, seq, age, step_s, coll_age, cpu, phase, flags in _MOTION.iter_unpack(join_rows([block])):
+        for step, collective_count, age, step_s, collective_age, cpu, phase, flags in _MOTION.iter_unpack(
+            join_rows([block])
+        ):
             if not flags & _ALIVE or phase == _DONE:
                 continue
             if flags & _UNSEEN:
@@ -106,7 +113,8 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
 
             steps.append(step)
             step_times.append(step_s)
-            quiet_s = coll_age if flags & _RECORDER and seq and coll_age < age else age
+            # A collective also counts as progress, if collectives are recorded and the rank has had one.
+            quiet_s = collective_age if flags & _RECORDER and collective_count and collective_age < age else age
             quiet_times.append(quiet_s + block.heard_s)
             if flags & _BUSY or (cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE):  # NCCL spins while it waits
                 idle = False

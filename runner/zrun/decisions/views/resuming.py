@@ -26,6 +26,7 @@ _OBSTACLES: Final = {
     Obstacle.OBSERVED: "unless the script resumes by itself, because --observe restores nothing",
     Obstacle.NEVER: "because checkpoint.resume is never",
 }
+"""These complete the sentence "The job would start over from step 1"."""
 _TRAINS: Final = {JobState.RUNNING, JobState.STOPPING}
 
 
@@ -41,8 +42,8 @@ def resume_point_view(
     current = job.current
     is_live = snapshot_step is not None and not job.over
     has_begun = current is not None and (current.has_trained or bool(current.first_step))
-    is_between = job.state not in _TRAINS and job.state is not JobState.STARTING
-    if job.state is JobState.SUCCEEDED or (is_live and (is_between or not has_begun)):
+    is_between_attempts = job.state not in _TRAINS and job.state is not JobState.STARTING
+    if job.state is JobState.SUCCEEDED or (is_live and (is_between_attempts or not has_begun)):
         return None
     point = find_resume_point(job, snapshot_step if is_live else None)
     if point is None:
@@ -66,10 +67,12 @@ def resume_point_view(
     if is_live and snapshot_step:
         missing_mirror = next(filter(None, missing_mirrors), None)
     elif point.tier == "memory" and _has_other_nodes(job):
+        # The attempt has no snapshot of its own yet, and relies on the one from which it has resumed.
         missing_mirror = "nothing has been mirrored since the job's nodes changed"
 
     after_node_loss = None
     if is_live and current is not None and _has_several_hosts(job):
+        # Only a step that is both held and mirrored survives. None means that no snapshot does.
         after_node_loss = _fallback_view(job, min(mirrored_step, snapshot_step or 0) or None)
 
     is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
@@ -104,6 +107,7 @@ def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None
 
 
 def _has_several_hosts(job: Job) -> bool:
+    """Return whether the attempt spans several machines. Nodes may share one, and an unknown host counts as another."""
     assignments = job.current.assignments if job.current is not None else ()
     return any(not other.host or other.host != assignments[0].host for other in assignments[1:])
 
@@ -120,6 +124,7 @@ def describe_point(point: ResumePoint) -> str:
     """Complete the sentence "The job would …"."""
     if point.obstacle is Obstacle.NOT_ACCEPTED:
         return "fail again, unless the error is fixed or restart.args makes the script load its checkpoint"
+    # `origin` is a checkpoint from before the job. A script that has read it evidently has a way to resume.
     if point.obstacle in {Obstacle.NO_KNOWN_WAY, Obstacle.EXPORT} and point.origin:
         text = f"rely on the script, which read {point.origin} at its start, to load its newest save"
         if point.obstacle is Obstacle.EXPORT:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, NotRequired
 from typing_extensions import TypedDict  # pydantic rejects typing.TypedDict before Python 3.12
 
 _FaultClassKey = TypedDict("_FaultClassKey", {"class": str})
+"""A base class for the key `class`, which cannot be written as a field because it is a Python keyword."""
 
 
 class IfAbsent:
@@ -172,11 +173,15 @@ class AttemptSummary(TypedDict):
 
     attempt: int
     outcome: str | None
+
+    # How far it got.
     first_step: int | None
     last_step: int | None
     completed_step: NotRequired[Annotated[int | None, IfAbsent(same_as="last_step")]]
     end_unseen: NotRequired[bool]
     watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
+
+    # How it resumed.
     started_over: NotRequired[bool]
     lost_work: NotRequired[Annotated[bool, IfAbsent(same_as="started_over")]]
     resumed_from: ResumedFrom | None
@@ -184,9 +189,13 @@ class AttemptSummary(TypedDict):
     resume_verified: NotRequired[bool | None]
     resume_checks: NotRequired[dict[str, bool]]
     global_batches: NotRequired[list[int]]
+
+    # `cause` is the incident that ended it, such as "incident 2", and `began_because` the reason for its start.
     cause: str | None
     began_because: str | None
     skipped: list[SkippedCheckpoint]
+
+    # Where and when it ran.
     nodes: list[str]
     ordered_at_s: float
     started_at_s: float | None
@@ -235,14 +244,19 @@ class IncidentFields(_FaultClassKey):
     """Keys of every incident view. `ranks` share the root cause; `followed` are ranks with secondary failures."""
 
     id: int
+
+    # Who has failed.
     rank: int | None
     ranks: list[int]
     node: str | None
     nodes: list[str]
+
+    # The error, and where in the training it came.
     exit_code: int | None
     signal: str | None
     code: str
     step_range: list[int] | None
+    """The first and the last step that can have caused an asynchronous device error."""
     exception: str | None
     message: str | None
     step: int | None
@@ -257,11 +271,13 @@ class IncidentFields(_FaultClassKey):
     samples: NotRequired[str | None]
     """What `rank` was training on: `samples 4, 5` or `batch 7 of the stream`."""
     first_incident: NotRequired[int | None]
-    """The incident in which the same bug first came, if this one does not show that step or batch."""
+    """The id of the incident in which the same bug first came, if that shows the bug's step or batch better."""
+
+    # The explanation.
     description: NotRequired[str]
     """The cause of a fault in one sentence, without ids and counters."""
     details: NotRequired[list[str]]
-    """Those of `because` that add to `description`."""
+    """The reasons from `because` that say more than `description` does."""
     paths: NotRequired[list[PathStatus]]
     """The groups of ranks, if the cause is that they took different paths."""
     frames: list[str]
@@ -270,14 +286,20 @@ class IncidentFields(_FaultClassKey):
     """The fields of a zrun.core.diagnosis.growth.Growth, if that is the likely cause. `where` is then null."""
     because: list[str]
     followed: list[int]
+
+    # What it has cost.
     detected_s: float | None
     recovered_s: float | None
     steps_lost: int | None
     cost: NotRequired[IncidentCost | None]
+
+    # How zrun has dealt with it.
     busy: NotRequired[bool]
+    """The rank that is suspected to hang appears to be working."""
     attempt: int
     headline: str
     suspicion: bool
+    """A hang was suspected, and has not been confirmed."""
     unresolved: NotRequired[bool]
     """The attempt was ended on request while the suspicion still stood."""
     open: bool
@@ -478,20 +500,27 @@ class JobVerdict(JobProgress):
     hint: str | None
     attempts: list[AttemptStatus]
     incidents: list[IncidentSummary]
+
+    # The saved work.
     checkpoints: list[CheckpointStatus]
     script_checkpoint: NotRequired[SavedStatus | None]
     saved: NotRequired[SavedStatus | None]
     resume_point: NotRequired[ResumePointStatus | None]
+
+    # Restarts, problems and measurements.
     restarts: RestartBudget
     quarantined: list[str]
+    """The samples, batches and steps that zrun leaves out because they kept failing."""
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
     findings: NotRequired[list[FindingStatus]]
     time: NotRequired[TimeStatus | None]
     skipped_on_request: NotRequired[list[str]]
     skipped_data: NotRequired[dict[str, str]]
+    """For an entry of `quarantined`, which rank has failed on which samples."""
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
+    """What was measured in the first steps, such as `step_s` and `peak_bytes`."""
     save_failures: list[SaveFailure]
     submitted: str | None
     loss: NotRequired[LossStatus | None]
@@ -509,6 +538,7 @@ class JobStatus(JobVerdict):
     left_behind: list[str]
     stragglers: list[dict[str, Any]]
     limits: dict[str, str]
+    """Each phase's hang timeout and its source, such as {"step": "20 s (watchdog.step)"}."""
     patience_s: float
     submitted_at_s: float
     ended_at_s: float | None
@@ -538,7 +568,9 @@ class RankGrid(TypedDict):
     waits: str
     unwell_total: int
     unwell: list[dict[str, int]]
+    """The ranks in the worst states, each with its `rank` and its state byte, `cell`."""
     seats: list[list[int]]
+    """The nodes, as runs of [first rank, ranks per node, nodes]."""
 
 
 class LiveStatus(JobProgress):

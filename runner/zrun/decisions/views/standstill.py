@@ -12,12 +12,13 @@ from zrun.decisions.job.state import LARGE_NODES, Job
 from zrun.decisions.transitions import Stage
 
 EVERY_S: Final = 1.0
+"""The interval at which the ranks' motion is sampled."""
 LARGE_EVERY_S: Final = 4.0
 """The interval for a large attempt while it advances."""
 SHORTEST_S: Final = 5.0
 """A shorter silence is no standstill, however fast the steps were. Reports come once a second."""
 USUAL_STEPS: Final = 3.0
-"""Nor is a silence that is shorter than this many steps."""
+"""A silence must also last as long as this many usual steps."""
 BEFORE_STEPS_S: Final = 60.0
 """The limit until a step has been timed. Loading a model shows no progress, so the ranks must also be idle."""
 
@@ -55,7 +56,7 @@ class Standstill:
     no_progress_since: float | None = None
     """Set once all ranks are stalled."""
     spans: Mapping[int, Span] = field(default_factory=dict)
-    """By attempt. Their time is not productive."""
+    """The standstill of each attempt that has not recovered from one, by attempt number. Goodput omits this time."""
 
 
 ADVANCING: Final = Standstill()
@@ -89,34 +90,38 @@ class StandstillWatch:
     def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None) -> None:
         """Update `latest`. `motion` is None if no rank runs, or if one is not watched."""
         self._looked_at = now
-        before = self.latest
+        previous = self.latest
         if motion is None:
-            self.latest = Standstill(spans=before.spans)
+            self.latest = Standstill(spans=previous.spans)
             return
 
-        stepped = (job.attempt, motion.step) != self._position
-        if stepped:
+        has_new_step = (job.attempt, motion.step) != self._position
+        if has_new_step:
             self._position = (job.attempt, motion.step)
             self._stepped_at = now - motion.quiet_s
 
         limit_s = _limit_s(motion, steps_per_s)
         no_progress_since = None
         if motion.quiet_s >= limit_s:  # the date must not move with the delays of later reports
-            known = None if stepped else before.no_progress_since
-            no_progress_since = known or now - motion.quiet_s
+            known_since = None if has_new_step else previous.no_progress_since
+            no_progress_since = known_since or now - motion.quiet_s
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
 
-        spans = dict(before.spans)
+        spans = dict(previous.spans)
         is_running = job.stage is Stage.RUNNING
         if is_running and no_progress_since is not None:
+            # Only the part of the standstill since the job entered RUNNING counts.
             spans[job.attempt] = Span(max(no_progress_since, job.stage_since), now)
-        elif is_running or stepped:  # ranks that are being ended show progress without recovering
+        elif is_running or has_new_step:  # ranks that are being ended show progress without recovering
             spans.pop(job.attempt, None)
         self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, spans)
 
 
 def _limit_s(motion: Motion, steps_per_s: float | None) -> float:
-    """Prefer the average step to the last one, which may include an evaluation."""
+    """Return how long a rank may be quiet before it counts as stalled.
+
+    The average step is preferred to the last step, which may include an evaluation.
+    """
     if not motion.step_s:
         return BEFORE_STEPS_S if motion.idle else math.inf
     usual_s = 1 / steps_per_s if steps_per_s else motion.step_s

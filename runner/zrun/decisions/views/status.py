@@ -76,15 +76,15 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
     """
     view = [_on_disk(record) for record in job.checkpoints[-_MAX_CHECKPOINTS:]]
 
-    parts = [copy for copy in copies if copy is not None]
-    if not job.over and parts and len(parts) == len(copies):
-        step = min(step for step, _ in parts)
+    node_snapshots = [copy for copy in copies if copy is not None]
+    if not job.over and node_snapshots and len(node_snapshots) == len(copies):
+        step = min(step for step, _ in node_snapshots)
         view.append(
             {
                 "step": step,
                 "tier": "memory",
                 "state": "complete",
-                "bytes": sum(size for _, size in parts),
+                "bytes": sum(size for _, size in node_snapshots),
                 "batch": None,
                 "attempt": job.attempt,
                 "seconds": None,
@@ -115,6 +115,7 @@ def _on_disk(checkpoint: CheckpointRecord) -> CheckpointStatus:
 
 
 _SAVE_FAILURES: Final = 5
+"""How many of the latest failed saves are shown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class LiveNode:
     """Age of the report."""
     connected: bool = True
     rows: Sequence[RankRow] = ()
-    """Of the newest attempt only."""
+    """The heartbeats of its ranks, for the newest attempt only."""
     total_steps: int = 0
     metrics: Mapping[str, Any] = field(default_factory=dict)
     """Metrics reported by the script. Only the node of rank 0 has them."""
@@ -142,8 +143,10 @@ class LiveNode:
     mirrored: int = 0
     """Bytes of another node's state that it keeps in memory."""
     held: HeldMemory | None = None
+    """The host memory that zrun holds on the node, by use."""
     usage: NodeUsage | None = None
     session: bool = False
+    """The script uses zrun's Session."""
     memory: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
     accounts: Mapping[int, Account] = field(default_factory=dict)
@@ -192,6 +195,7 @@ def job_view(
         "stragglers": [],
         "steps_per_s": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
+        # Without a Session, the patience shown is that for a stall in the script's own code.
         "patience_s": patience_s(job, own_code=any(not node.session for node in nodes.values())),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
@@ -229,6 +233,7 @@ def verdict_view(
 
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
+    # The reports' ages are left out, or the file would change as time passes.
     reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
     view = _outline(
         job,
@@ -254,7 +259,7 @@ def _outline(
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
     accounts = {rank: account for node in nodes.values() for rank, account in node.accounts.items()}
-    latest = [] if now is None else rows
+    live_rows = [] if now is None else rows
     until = job.ended_at if now is None else now
 
     return {
@@ -264,10 +269,10 @@ def _outline(
         "reason": truncate_strings(job.reason),
         "exit_code": int(exit_code_of(job.state, timed_out=job.timed_out)),
         "attempt": job.attempt,
-        "step": _step(job, latest),
+        "step": _step(job, live_rows),
         "total_steps": max((node.total_steps for node in nodes.values()), default=0) or None,
         "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
-        "goodput": None if until is None else goodput(job, until, _completed(latest), standstill, saves),
+        "goodput": None if until is None else goodput(job, until, _completed(live_rows), standstill, saves),
         "nodes": _nodes(job, nodes, standstill.limit_s),
         "incident": fatal_incident(job),
         "hint": next_step(job),
@@ -316,6 +321,7 @@ def saved_view(job: Job) -> SavedStatus | None:
     point = find_resume_point(job)
     if point is not None and point.source is ResumeKind.ZRUN:
         return {"step": point.step, "tier": "disk", "path": point.path}
+    # IGNORED means that the last restart did not read the script's checkpoint.
     return None if point is None or point.obstacle is Obstacle.IGNORED else script_checkpoint(job)
 
 
@@ -330,7 +336,7 @@ def risks_view(job: Job) -> list[RiskStatus]:
 
 
 def fatal_incident(job: Job) -> int | None:
-    """The incident that made the job fail."""
+    """Return the number of the incident that has failed the job. A job that a resume risk has failed has none."""
     if job.state is not JobState.FAILED or not job.incidents or (job.current and job.current.fatal_risk):
         return None
     return job.incidents[-1].number
@@ -365,8 +371,8 @@ def next_step(job: Job) -> str | None:
         fresh = job.attempts[0].fresh if job.attempts else job.fresh
         return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
 
-    saved = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
-    if job.state is JobState.FAILED and not (hint or saved or any(attempt.reached for attempt in job.attempts)):
+    has_save = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
+    if job.state is JobState.FAILED and not (hint or has_save or any(attempt.reached for attempt in job.attempts)):
         return f"fix the cause, then {same_command(job.spec.nodes_max)}"
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
 
@@ -390,8 +396,8 @@ def wall_times(job: Job, submitted_unix: float | None) -> WallClock:
     """
     if submitted_unix is None:
         return no_wall_clock
-    zero = submitted_unix - job.submitted_at
-    return lambda at: format_timestamp(zero + at)
+    unix_at_time_zero = submitted_unix - job.submitted_at
+    return lambda at: format_timestamp(unix_at_time_zero + at)
 
 
 def _rows(nodes: Nodes) -> list[RankRow]:
@@ -416,12 +422,14 @@ def _step(job: Job, rows: Sequence[RankRow]) -> int:
 
 
 def _completed(rows: Sequence[RankRow]) -> int:
+    """Return the step that all ranks have completed. A row has the step that its rank is in, unless it has finished."""
     if not rows or any(RowFlag.STEPPING not in row.flags for row in rows):
         return 0
     return min(row.step if RowFlag.FINISHED in row.flags else row.step - 1 for row in rows)
 
 
 def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
+    """Return the (step, bytes) of the newest snapshot on each node of the latest attempt, or None where it has none."""
     members = job.current.nodes if job.current is not None else ()
     return [nodes[name].memory if name in nodes else None for name in members]
 
@@ -448,21 +456,24 @@ def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
 def _node(
     name: str, member: Member | None, report: LiveNode | None, hung: Collection[int], limit_s: float, *, over: bool
 ) -> NodeStatus:
-    last = report or LiveNode()
-    current = LiveNode() if over else last
+    # After the job's end, the ranks' last positions are still shown, but the node's use of resources is not.
+    last_report = report or LiveNode()
+    current = LiveNode() if over else last_report
 
     ranks = []
-    for row in last.rows:
-        own_phase = last.phase_names.get(row.rank, "")
-        view = rank_view(row, last.heard_s, own_phase, last.standings.get(row.rank, ()), hung, limit_s, over=over)
-        view["time"] = time_view(last.accounts.get(row.rank))
+    for row in last_report.rows:
+        own_phase = last_report.phase_names.get(row.rank, "")
+        view = rank_view(
+            row, last_report.heard_s, own_phase, last_report.standings.get(row.rank, ()), hung, limit_s, over=over
+        )
+        view["time"] = time_view(last_report.accounts.get(row.rank))
         ranks.append(view)
 
     return {
         "node": name,
         "state": node_state(member, report),
         "heard_s": None if report is None else round(report.heard_s, 3),
-        "host": last.host,
+        "host": last_report.host,
         "ranks": ranks,
         "standbys": list(current.standbys),
         "mirrored": current.mirrored,
@@ -538,6 +549,7 @@ def _rank_state(row: RankRow, *, ended: bool) -> str:
         return "finished"
     if ended:
         return "absent"
+    # T is the kernel's state for a process that a signal has stopped.
     return "stopped" if row.state == "T" else "alive"
 
 

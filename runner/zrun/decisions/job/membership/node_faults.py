@@ -38,6 +38,7 @@ START_CHECK: Final = "start-check"
 SPARE_CHECK_S: Final = 600.0
 """The interval at which spares are checked. A spare with a broken link would hang the attempt that it joins."""
 _SOFTWARE_HANGS: Final = frozenset({"deadlock", "mismatched", "all-in-loader", "gil-held"})
+"""The kinds of hang that the script causes, so that a node check would find nothing."""
 
 
 def find_broken_nodes(incident: Incident) -> tuple[str, ...]:
@@ -54,16 +55,18 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
     if job.policy < Policy.V2:
         return
 
-    of_node = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
+    is_node_fault = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
     # A `fenced` node was cleared by its scheduler, which is no fault of the node.
-    lost = [node for node in incident.lost_nodes if (of_node or job.nodes[node].silent) and not job.nodes[node].fenced]
+    lost_nodes = [
+        node for node in incident.lost_nodes if (is_node_fault or job.nodes[node].silent) and not job.nodes[node].fenced
+    ]
     if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
-        lost = []  # every process was lost at once, which points to no node; before V4, all were struck
-    crashed = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
+        lost_nodes = []  # every process was lost at once, which points to no node; before V4, all were struck
+    nodes_with_dead_shim = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
     broken = find_broken_nodes(incident)
 
     why = f"incident {incident.number} of {job.job}"
-    for node in dict.fromkeys([*broken, *lost, *crashed]):
+    for node in dict.fromkeys([*broken, *lost_nodes, *nodes_with_dead_shim]):
         context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
 
 
@@ -79,8 +82,8 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
     if suspected is None:
         return not names_culprit(verdict)
     # The suspects are only candidates, and are on several nodes.
-    spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
-    return spread or suspected.kind == "communicator-error"
+    spans_nodes = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
+    return spans_nodes or suspected.kind == "communicator-error"
 
 
 def request_node_check(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
@@ -92,6 +95,7 @@ def request_node_check(context: EventContext, attempt: AttemptRecord, incident: 
 
 
 def _check_limit_s(timeout_s: float) -> float:
+    """Return how long a check may hold the job back: all of its rounds, and a margin."""
     return ROUNDS * round_limit_s(timeout_s) + 10.0
 
 
@@ -99,6 +103,7 @@ def request_start_check(context: EventContext, nodes: tuple[str, ...]) -> bool:
     """Hold a launch's first attempt for a node check, if the job asks for one. Return whether it is held."""
     job = context.job
     watchdog = context.spec.watchdog
+    # `launched_after` counts the attempts before the user's latest launch or resume.
     is_first = job.attempt <= job.launched_after
     was_checked = job.start_check is not None and job.start_check.after_attempt == job.attempt
     if not watchdog.node_check_at_start or len(nodes) < 2 or not is_first or was_checked:
@@ -126,7 +131,7 @@ def handle_start_checked(context: EventContext, event: NodesChecked) -> None:
 
 
 def _report_slow_nodes(context: EventContext, event: NodesChecked) -> None:
-    """The findings belong to the attempt that follows the check."""
+    """Warn of the nodes with a low bandwidth. These findings belong to the attempt that follows the check."""
     hint = "check its network adapter and cable, or leave it out with placement.exclude"
     for node, figures in list(event.slow.items())[:MAX_PER_CODE]:
         finding = Finding("slow", "slow-node", f"node {node} has a slow network: {figures}", node, hint)
@@ -160,6 +165,7 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
         if can_continue_without(job, [node]):
             _restart_without(context, incident, node, f"it failed the node check: {problem}")
 
+    # These nodes had not finished their test long after the others, and the job can do without them.
     for node, problem in event.set_aside.items():
         why = f"an overdue node check after incident {incident.number} of {job.job}"
         context.actions.append(StrikeNode(node, why, context.number))  # an ordinary strike, since it may only be slow

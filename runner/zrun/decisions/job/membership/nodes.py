@@ -50,10 +50,12 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node = context.job.nodes.setdefault(event.node, Member(event.node))
     if event.boot in node.past_boots:
         return None
+    # A new `boot` id means that the agent has restarted, which gives the node another chance.
     if node.boot and node.boot != event.boot:
         node.past_boots.add(node.boot)
         node.unfit = node.excluded = ""
 
+    # These fields are copied as they are. state.py describes them.
     node.boot = event.boot
     node.doing = event.doing
     node.attempt = event.attempt
@@ -97,6 +99,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     context.cancel_timers(LEASE + event.node)
 
     _update_attempt(context.job, event)
+    # Note the data files that the ranks append to, because a restart could append the same data again.
     record_appended(context.job, event.attempt, event.node, event.appended)
     _record_store_port(context, event)
     _update_completed_step(context.job, node)
@@ -110,9 +113,11 @@ def _update_attempt(job: Job, event: NodeHeard) -> None:
         return
 
     assignment = current.assignment_of(event.node)
+    # The agent that was given this attempt is still there.
     if assignment is not None and assignment.boot == event.boot:
         current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
         current.near_memory_limit.pop(event.node, None)
+        # If the node is lost after such a report, the loss is taken for an OOM kill of its container.
         if event.near_memory_limit and event.leaving_in_s is None:
             current.near_memory_limit[event.node] = event.near_memory_limit
 
@@ -200,8 +205,8 @@ def expire_disconnected(context: EventContext, node: Member) -> bool:
     If no peer is in contact either, the decision is left to `NodeSilent`.
     """
     others = [other for other in members(context.job) if other is not node]
-    in_touch = any(other.fresh and not other.silent and not other.gone for other in others)
-    if others and not in_touch and not any(is_lost(context.job, other) for other in others):
+    has_peer_in_contact = any(other.fresh and not other.silent and not other.gone for other in others)
+    if others and not has_peer_in_contact and not any(is_lost(context.job, other) for other in others):
         return False
     node.silent = True
     return True
@@ -244,6 +249,7 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     if current is not None and not job.over and (in_use or not current.down):
         devices_by_node = {assignment.node: assignment.devices for assignment in current.assignments}
 
+    # Other nodes may still run an older attempt, or have processes that cannot be killed.
     for node in job.nodes.values():
         alive = node.doing not in DEAD or bool(node.stuck)
         if alive and node.name not in devices_by_node and not node.silent:
@@ -269,10 +275,12 @@ def is_lost(job: Job, node: Member) -> bool:
     """Return whether the node is silent and the job may continue without it."""
     if not node.silent or job.current is None or job.spec is None:
         return False
+    # With `restart.fence: lease` or `zrun stop --now`, the user has accepted silence as proof.
     if node.fenced or job.spec.restart.fence == "lease" or (job.pending_stop is not None and job.pending_stop.by_force):
         return True
     if is_unacknowledged(job, node):
         return True
+    # A single node never stops its ranks for lack of contact, so its silence proves nothing.
     return len(job.current.assignments) > 1 and not node.excused and not is_extended(job, node)
 
 
@@ -327,9 +335,9 @@ def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> boo
     nodes = job.current.nodes
     laggards = job.current.index.laggards
     first = laggards.get(question, 0)
-    for rank in chain(range(first, len(nodes)), range(first)):
-        if not holds(job.nodes[nodes[rank]]):
-            laggards[question] = rank
+    for node_rank in chain(range(first, len(nodes)), range(first)):
+        if not holds(job.nodes[nodes[node_rank]]):
+            laggards[question] = node_rank
             return False
     return True
 
@@ -393,7 +401,7 @@ def classify_silence(others_s: Sequence[float], lease_s: float) -> Silence:
 
     `others_s` holds, for each peer that is not lost, the seconds since the last contact that the peer knows of.
     """
-    youngest = min(others_s, default=lease_s)
-    if youngest < RECENT_CONTACT_FRACTION * lease_s:
+    latest_contact_s = min(others_s, default=lease_s)
+    if latest_contact_s < RECENT_CONTACT_FRACTION * lease_s:
         return Silence.LOST
-    return Silence.TOGETHER if youngest >= lease_s else Silence.UNCLEAR
+    return Silence.TOGETHER if latest_contact_s >= lease_s else Silence.UNCLEAR

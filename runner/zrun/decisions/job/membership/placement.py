@@ -38,32 +38,34 @@ def choose_nodes(
     of the lost node. `spares` are chosen before other new nodes. Nodes that report a hardware problem are used only
     if the job could not start otherwise.
     """
-    good: list[str] = []
+    usable_nodes: list[str] = []
     unhealthy: list[str] = []
-    why_not: list[str] = []
+    obstacles: list[str] = []
     for node in nodes:
         obstacle = _check_eligibility(node, spec)
         if obstacle:
-            why_not.append(f"{node.name} {obstacle}")
+            obstacles.append(f"{node.name} {obstacle}")
         elif node.hardware_problem:
             unhealthy.append(node.name)
         else:
-            good.append(node.name)
+            usable_nodes.append(node.name)
 
-    if len(good) < spec.nodes_min:
+    if len(usable_nodes) < spec.nodes_min:
+        # False sorts first, so the previous attempt's nodes are taken first.
         unhealthy.sort(key=lambda name: name not in prefer)
-        good += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(good)]
-    if len(good) < spec.nodes_min:
-        return NodeSelection((), _describe_shortage(len(good), spec.nodes_min, why_not))
+        usable_nodes += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(usable_nodes)]
+    if len(usable_nodes) < spec.nodes_min:
+        return NodeSelection((), _describe_shortage(len(usable_nodes), spec.nodes_min, obstacles))
 
-    chosen = _assign_node_ranks(good, max(spec.nodes_min, spec.nodes_max), prefer, spares)
-    fewer = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
-    return NodeSelection(chosen, f"on {', '.join(chosen)}{fewer}")
+    chosen = _assign_node_ranks(usable_nodes, max(spec.nodes_min, spec.nodes_max), prefer, spares)
+    size_remark = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
+    return NodeSelection(chosen, f"on {', '.join(chosen)}{size_remark}")
 
 
 def count_ranks(node: Member, spec: JobSpec) -> int:
     """Return how many ranks the node runs, or 0 if its agent decides."""
     label = node.labels.get(NPROC, "") if spec.torchrun is not None else ""
+    # A label can be any text, so only a plain number of a plausible size counts.
     if label.isascii() and label.isdigit() and len(label) < 6:
         return int(label)
     return spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else 0
@@ -87,20 +89,23 @@ def choose_spares(
 
 
 def _assign_node_ranks(good: list[str], most: int, prefer: Sequence[str], spares: Sequence[str]) -> tuple[str, ...]:
-    """Order up to `most` of the `good` nodes. Those in `prefer` keep their order, and new nodes fill their gaps."""
+    """Order up to `most` of the `good` nodes. Those in `prefer` keep their order, and new nodes fill their gaps.
+
+    If the previous attempt ran on (a, b, c), and the good nodes are a, c and d, the result is (a, d, c).
+    """
     usable = set(good)
     kept_nodes = set([name for name in prefer if name in usable][:most])
-    others = sorted((name for name in good if name not in kept_nodes), key=lambda name: (name not in spares, name))
+    new_nodes = sorted((name for name in good if name not in kept_nodes), key=lambda name: (name not in spares, name))
 
     vacancies = most - len(kept_nodes)
     chosen: list[str] = []
     for name in prefer:
         if name in kept_nodes:
             chosen.append(name)
-        elif vacancies and others:
-            chosen.append(others.pop(0))
+        elif vacancies and new_nodes:
+            chosen.append(new_nodes.pop(0))
             vacancies -= 1
-    return (*chosen, *others[:vacancies])
+    return (*chosen, *new_nodes[:vacancies])
 
 
 def check_placement(name: str, report: NodeReport, spec: JobSpec) -> str:
@@ -144,6 +149,7 @@ def _check_rules(node: Member, spec: JobSpec) -> str:
 
 
 def _check_readiness(node: Member) -> str:
+    """Return why the node cannot take an attempt right now, or ""."""
     if node.unfit:
         return f"could not start this job: {node.unfit}"
     if node.excluded:

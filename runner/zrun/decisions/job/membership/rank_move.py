@@ -23,6 +23,7 @@ from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.decisions.root_cause.verdict import Verdict
 
 _MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, FaultClass.DISK, FaultClass.OUTAGE}
+"""The classes of fault that a single bad node can cause."""
 
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
@@ -31,21 +32,21 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
     if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
         return None
 
-    before, attempt = job.attempts[-2:]
-    earlier = job.incidents[before.incident - 1] if before.incident is not None else None
+    previous_attempt, attempt = job.attempts[-2:]
+    previous_incident = job.incidents[previous_attempt.incident - 1] if previous_attempt.incident is not None else None
     verdict = incident.verdict
     node = _sole_culprit(incident)
-    if earlier is None or earlier.verdict is None or verdict is None or node is None:
+    if previous_incident is None or previous_incident.verdict is None or verdict is None or node is None:
         return None
 
     if growth_of(verdict) is not None:
         return None  # a leak would occur on any node
-    if _sole_culprit(earlier) != node or earlier.verdict.same_as != verdict.same_as:
+    if _sole_culprit(previous_incident) != node or previous_incident.verdict.same_as != verdict.same_as:
         return None
 
     step = _failed_step(incident)
     # The node has failed at the same step again, or has got no further than an earlier attempt.
-    reproducible = step == _failed_step(earlier) or attempt.completed <= attempt.best_before
+    reproducible = step == _failed_step(previous_incident) or attempt.completed <= attempt.best_before
     # A job that still advances is not worth moving if that would discard its only snapshots.
     if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
         return None
@@ -56,6 +57,7 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
         return None
     if last_move is not None and not reproducible and last_move.same_as == verdict.same_as:
         return None
+    # The step to complete elsewhere is the failed one, but at least one that the job has never completed.
     return RankMove(node, incident.number, verdict.same_as, max(step, job.best_step + 1), reproducible)
 
 
@@ -74,6 +76,7 @@ def check_failure_stayed(context: EventContext) -> None:
     if move is None or move.resolved or not move.reproducible or job.best_step < move.step:
         return
     move.resolved = True
+    # If the node is back in the attempt, the success is no evidence against it.
     if job.current is None or job.current.assignment_of(move.node):
         return
 
@@ -86,13 +89,17 @@ def check_failure_stayed(context: EventContext) -> None:
 def _sole_culprit(incident: Incident) -> str | None:
     """Return the only node on which the incident's failure occurred, if the node itself may be the cause."""
     verdict = incident.verdict
+    # An incident for which zrun has `waited` was part of an outage of something outside the job.
     if verdict is None or incident.fault not in _MAY_BE_LOCAL or incident.waited:
         return None
+    # A signal such as SIGKILL or SIGTERM has usually been sent by somebody, and says nothing about the node.
     if incident.fault is FaultClass.CRASH and verdict.failure and verdict.failure.signal in EXTERNAL_SIGNALS:
         return None
-    alike = set(verdict.alike)
-    elsewhere = any(failure.rank in alike and failure.node != verdict.node for failure in incident.failures)
-    return verdict.node if names_culprit(verdict) and not elsewhere else None
+    ranks_with_same_error = set(verdict.alike)
+    occurred_elsewhere = any(
+        failure.rank in ranks_with_same_error and failure.node != verdict.node for failure in incident.failures
+    )
+    return verdict.node if names_culprit(verdict) and not occurred_elsewhere else None
 
 
 def _failed_step(incident: Incident) -> int:

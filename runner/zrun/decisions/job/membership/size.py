@@ -29,17 +29,18 @@ def _nodes_for_stream(job: Job) -> int | None:
     spec = job.spec
     if spec is None or spec.nodes_min >= spec.nodes_max or spec.checkpoint.resume == "never":
         return None
-    reader = next((attempt for attempt in reversed(job.attempts) if attempt.protection is not None), None)
-    if reader is None or reader.protection is None or not reader.protection.ranks:
+    last_reporting = next((attempt for attempt in reversed(job.attempts) if attempt.protection is not None), None)
+    if last_reporting is None or last_reporting.protection is None or not last_reporting.protection.ranks:
         return None
 
-    nodes = _count_nodes(spec, reader, reader.protection.ranks)
+    node_count = _count_nodes(spec, last_reporting, last_reporting.protection.ranks)
     # `--fresh` discards what the attempts before this launch have left.
-    is_discarded = job.fresh and reader.number <= job.launched_after
-    has_position = job.script_save is not None or _find_state_step(job, nodes) > 0
-    if is_discarded or not has_position or not spec.nodes_min <= nodes <= spec.nodes_max:
+    is_discarded = job.fresh and last_reporting.number <= job.launched_after
+    # Without any save, the streams begin anew, which works at every size.
+    has_position = job.script_save is not None or _find_state_step(job, node_count) > 0
+    if is_discarded or not has_position or not spec.nodes_min <= node_count <= spec.nodes_max:
         return None
-    return nodes
+    return node_count
 
 
 def _nodes_for_checkpoint(job: Job) -> int | None:
@@ -49,19 +50,20 @@ def _nodes_for_checkpoint(job: Job) -> int | None:
     if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:
         return None
     is_discarded = job.rollback_step is not None or (job.fresh and saved.attempt <= job.launched_after)
+    # IGNORED means that the last restart has trained from the beginning despite this checkpoint.
     if is_discarded or spec.checkpoint.resume == "never" or use_of_script_save(job, saved) is Use.IGNORED:
         return None
 
-    writer = job.find_attempt(saved.attempt)
-    nodes = _count_nodes(spec, writer, saved.save.ranks) if writer is not None else 0
-    if not spec.nodes_min <= nodes <= spec.nodes_max:  # the user has chosen another size, so waiting cannot help
+    saving_attempt = job.find_attempt(saved.attempt)
+    node_count = _count_nodes(spec, saving_attempt, saved.save.ranks) if saving_attempt is not None else 0
+    if not spec.nodes_min <= node_count <= spec.nodes_max:  # the user has chosen another size, so waiting cannot help
         return None
 
-    state_step = _find_state_step(job, nodes)
+    state_step = _find_state_step(job, node_count)
     # zrun's state stands in for the checkpoint if it is at most `expendable_steps` older.
     if state_step and saved.save.step - state_step <= saved.save.expendable_steps:
         return None
-    return nodes
+    return node_count
 
 
 def narrow_range(job: Job, spec: JobSpec) -> JobSpec:
@@ -82,6 +84,7 @@ def describe_requirement(job: Job) -> str:
 
 def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
     """Return how many nodes give this number of ranks, or 0. A resume may have changed `nproc_per_node`."""
+    # If the ranks per node are automatic or vary, only the number of nodes of the attempt that saved is known to fit.
     if not isinstance(spec.nproc_per_node, int) or any(assignment.nproc for assignment in writer.assignments):
         return len(writer.assignments)
     return 0 if ranks % spec.nproc_per_node else ranks // spec.nproc_per_node
@@ -101,6 +104,7 @@ def _find_state_step(job: Job, nodes: int) -> int:
     if has_failed_to_resume and len(attempt.assignments) != nodes and attempt.number > job.launched_after:
         return 0
 
+    # With None as the snapshot's step, only checkpoints are considered.
     on_disk = find_state(job, None)
     steps = [on_disk.step if on_disk is not None else 0]
     reachable = [node for node in job.nodes.values() if not (node.gone or node.silent)]

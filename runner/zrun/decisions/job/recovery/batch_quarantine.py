@@ -81,7 +81,9 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         return QuarantineDecision(reason, lift=tuple(job.quarantined))
 
     strikes_needed = spec.data.quarantine_after
+    # The 1 is this failure, which job/end.py counts only after the decision.
     strikes = spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    # A batch with a bad loss needs no repeat. Otherwise, `quarantine_after: 0` turns the quarantine off.
     if not bad_loss and (strikes_needed == 0 or strikes < strikes_needed):
         return None
 
@@ -103,6 +105,7 @@ def _name_cause(failure: Failure) -> str:
 
 
 def _add_within_limit(job: Job, data: Data, entry: str, evidence: str) -> QuarantineDecision:
+    """Quarantine `entry`, or fail the job if `data.max_quarantined` batches are skipped already."""
     if len(job.quarantined) >= data.max_quarantined:
         reason = f"{evidence}, but {len(job.quarantined)} batches are skipped already (data.max_quarantined)"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
@@ -117,6 +120,7 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
 
     strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
+    # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
     if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
         cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
         return _lift_step(job, step - 1, cause)
@@ -144,6 +148,7 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
 
 def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
     """Take one step out of the quarantine. Earlier ones stay, because the training has gone on without them."""
+    # The rest only words the message. To repeat the step, a resume needs a state from before the skip.
     is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
     will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # when the job ends; see job/persist.py
     if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
@@ -184,6 +189,7 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
 
 
 def _may_come_from_batch(job: Job, failure: Failure) -> bool:
+    """Return whether the batch's content can have caused this kind of failure."""
     if not _is_of_device(job, failure):
         return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
     if failure.code == ErrorCode.DEVICE_ERROR:
@@ -228,12 +234,17 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
     if failure.step_range is None or attempt.number - 1 <= job.launched_after:
         return 0
 
-    number = job.attempts[-2].incident
-    verdict = job.incidents[number - 1].verdict if number is not None else None
-    earlier = verdict.failure if verdict is not None else None
-    if earlier is None or earlier.rank != failure.rank or strike_key(job, earlier) in job.spent.batch_strikes:
+    previous_incident = job.attempts[-2].incident
+    verdict = job.incidents[previous_incident - 1].verdict if previous_incident is not None else None
+    previous_failure = verdict.failure if verdict is not None else None
+    # A failure that already has its own strike must not be counted twice.
+    if (
+        previous_failure is None
+        or previous_failure.rank != failure.rank
+        or strike_key(job, previous_failure) in job.spent.batch_strikes
+    ):
         return 0
-    return int(_includes(earlier.step_range, failure.step))
+    return int(_includes(previous_failure.step_range, failure.step))
 
 
 def _includes(steps: tuple[int, int] | None, step: int | None) -> bool:
@@ -247,10 +258,10 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
     attempt that is known to have reached the step.
     """
     step = job.spent.poison_step
-    since = job.spent.poison_attempt
+    last_attempt_before_skip = job.spent.poison_attempt
     if (failure.step or 0) > step:
         return True
-    return any(attempt.number > since and attempt.completed >= step for attempt in job.attempts)
+    return any(attempt.number > last_attempt_before_skip and attempt.completed >= step for attempt in job.attempts)
 
 
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:

@@ -66,7 +66,7 @@ class Blame:
     data: QuarantineDecision | None = None
     """The data to leave out, or for a bug, to take back."""
     first_incident: int | None = None
-    """The incident in which the error first came, if this one does not show that step."""
+    """The incident in which the error first came. Set if it shows the error's step or batch better than the latest."""
 
 
 def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Blame:
@@ -91,16 +91,16 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     history = []
     if job.policy >= Policy.V8 and verdict.failure is not None:
         history = find_occurrences(job, verdict.failure)
-    samples = decide_for_samples(job, incident)
-    data = samples or decide_quarantine(job, attempt, verdict)
+    sample_decision = decide_for_samples(job, incident)
+    quarantine = sample_decision or decide_quarantine(job, attempt, verdict)
 
     # Rules 1 and 2.
-    if data is not None and data.lift:
-        return _blame_code_after_skip(job, data, history)
+    if quarantine is not None and quarantine.lift:
+        return _blame_code_after_skip(job, quarantine, history)
 
-    if samples is not None:
-        return Blame(Culprit.BAD_DATA, samples.reason, samples.hint, samples)
-    if data is None and awaits_next_strike(job, incident):
+    if sample_decision is not None:
+        return Blame(Culprit.BAD_DATA, sample_decision.reason, sample_decision.hint, sample_decision)
+    if quarantine is None and awaits_next_strike(job, incident):
         return Blame(Culprit.UNDECIDED)
 
     # Rules 3 to 5.
@@ -111,8 +111,10 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if blame := _judge_several_ranks(job, in_this_step):
         return blame
 
-    if data is not None:
-        return _judge_first_step(job, in_this_step) or Blame(Culprit.BAD_DATA, data.reason, data.hint, data)
+    if quarantine is not None:
+        return _judge_first_step(job, in_this_step) or Blame(
+            Culprit.BAD_DATA, quarantine.reason, quarantine.hint, quarantine
+        )
 
     # Rules 6 to 8.
     if steps_to_synchronize(job, verdict.failure) or is_newly_located(job, attempt, verdict.failure):
@@ -151,7 +153,10 @@ def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occ
 
 
 def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
-    """Refer to the earlier attempt, because one that has resumed just before the error may not know its step."""
+    """Blame a bug for the same failure in two attempts without progress (rule 7).
+
+    A retry that has resumed just before the error may not know its step. The blame then refers to the earlier incident.
+    """
     blame = _bug("deterministic: the same failure twice without progress in between", occurrences)
     if len(occurrences) == 2 and occurrences[1].failure.step is None:
         return replace(blame, first_incident=occurrences[0].incident.number)
@@ -159,6 +164,7 @@ def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
 
 
 def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
+    """Blame a bug for an error that returns in each epoch or after each save (rule 3)."""
     first = next(occurrence for occurrence in history if occurrence.step)
     distance = history[-1].step - first.step
     reason = f"a bug: the same error came again {distance} steps later"
@@ -174,23 +180,24 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
 
     Any attempt's evidence counts, because in the others zrun may have ended a rank before it got to the error.
     """
-    shared = next(filter(_is_independent_of_data, occurrences), None)
-    if shared is None or job.spec is None:
+    evidence = next(filter(_is_independent_of_data, occurrences), None)
+    if evidence is None or job.spec is None:
         return None
 
-    ranks = format_ranks(failure.rank for failure in shared.alike)
-    circumstance = "outside a step" if shared.failure.after_step else "on different data"
+    ranks = format_ranks(failure.rank for failure in evidence.alike)
+    circumstance = "outside a step" if evidence.failure.after_step else "on different data"
     reason = f"a bug: {ranks} had the same error {circumstance}"
     if len(occurrences) > 1:
         return _bug(f"{reason}, and a retry failed at the same step", occurrences)
 
     has_asked_for_restarts = job.spec.restart.policy != "auto"
-    if is_script_exception(shared) and is_in_first_step(job, shared.failure) and not has_asked_for_restarts:
+    if is_script_exception(evidence) and is_in_first_step(job, evidence.failure) and not has_asked_for_restarts:
         return Blame(Culprit.BUG, f"{reason} in the job's first step, so it is not retried")
     return Blame(Culprit.CHANCE)
 
 
 def _is_independent_of_data(occurrence: Occurrence) -> bool:
+    """Return whether several ranks had this error on different data, and the script's code can be its cause."""
     failure = occurrence.failure
     is_located_on_device = failure.code == ErrorCode.DEVICE_ERROR and failure.batch_is_suspect
     may_be_bug = is_script_exception(occurrence) or is_located_on_device
@@ -233,5 +240,6 @@ def may_be_coincidence(failure: Failure | None) -> bool:
     if failure is None:
         return False
 
-    was_sent = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
-    return was_sent or weigh(failure) is Weight.ECHO
+    was_killed_from_outside = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
+    # An ECHO is an error that only reports a lost peer.
+    return was_killed_from_outside or weigh(failure) is Weight.ECHO

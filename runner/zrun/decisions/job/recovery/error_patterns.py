@@ -52,8 +52,8 @@ class Occurrence(NamedTuple):
     def is_on_different_data(self) -> bool:
         """Whether the ranks in `alike` had different data. Under tensor parallelism, for example, they may not."""
         batches = {failure.batch for failure in self.alike if failure.batch}
-        shares = {failure.data["samples"] for failure in self.alike if failure.data}
-        return len(batches) > 1 or len(shares) > 1
+        sample_descriptions = {failure.data["samples"] for failure in self.alike if failure.data}
+        return len(batches) > 1 or len(sample_descriptions) > 1
 
     @property
     def usual_size(self) -> int | None:
@@ -75,6 +75,7 @@ def find_occurrences(job: Job, failure: Failure) -> list[Occurrence]:
 
 
 def _signature(failure: Failure) -> str:
+    """Return a text that is equal for failures with the same error, whatever numbers their messages have."""
     if failure.code == ErrorCode.DEVICE_ERROR:  # it surfaces at any line, or as an abort with a prefix
         message = summarize(failure.abort_message or failure.message or "")
         return mask_numbers(message.rpartition(": ")[2])
@@ -85,6 +86,7 @@ def is_script_exception(occurrence: Occurrence) -> bool:
     """Return whether the script has raised, and no outage, device, shortage, peer or check of zrun explains that."""
     verdict = occurrence.incident.verdict
     failure = occurrence.failure
+    # A verdict has `paths` if the ranks have run different code.
     if verdict is None or verdict.fault is not FaultClass.CRASH or verdict.paths or occurrence.incident.lost_nodes:
         return False
     # The last three are shortages: after a leak, of file descriptors, and of shared memory.
@@ -129,15 +131,18 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
     """
     if latest.failure.failed_read is not None and latest.failure.failed_read["is_training"]:
         return True
+    # Ranks with different data, or the epoch's short last batch, point to the code instead.
     if latest.is_on_different_data or latest.usual_size:
         return False
 
-    before = earlier.failure.data
-    now = latest.failure.data
-    if before is None or now is None:  # outside a step, or in a read that a skip has got past
+    earlier_batch = earlier.failure.data
+    latest_batch = latest.failure.data
+    if earlier_batch is None or latest_batch is None:  # outside a step, or in a read that a skip has got past
         return earlier.failure.sample is not None and latest.failure.phase in _IN_STEPS
     # The two batches have a sample in common, or may have one because their indices are unknown.
-    return not (before["indices"] and now["indices"]) or any(index in before["indices"] for index in now["indices"])
+    return not (earlier_batch["indices"] and latest_batch["indices"]) or any(
+        index in earlier_batch["indices"] for index in latest_batch["indices"]
+    )
 
 
 def is_at_one_place(series: list[Occurrence]) -> bool:
@@ -146,6 +151,7 @@ def is_at_one_place(series: list[Occurrence]) -> bool:
     A random error meets some place twice in the end, so one that has spared an epoch or moved does not count.
     """
     for earlier, later in pairwise(series):
+        # If the epoch before the later failure began after the earlier failure, that epoch was spared.
         if later.failure.epoch is None or later.failure.epoch["since"] > earlier.step + 1:
             return False
 

@@ -50,6 +50,7 @@ from zrun.wire.order import End
 from zrun.wire.report import Doing
 
 SETTLE: Final = "settle"
+"""The timer that limits the collection of evidence."""
 SETTLE_S: Final = 1.0
 """How long to wait for better evidence and secondary failures."""
 CERTAIN_SETTLE_S: Final = 0.3
@@ -99,9 +100,9 @@ def fail_attempt(
 ) -> None:
     """Fail the attempt: open an incident, or confirm the suspected one, and move to SETTLING."""
     incident = _confirm_incident(context, failures, lost_node, summary)
-    hang = incident.fault is FaultClass.HANG
+    is_hang = incident.fault is FaultClass.HANG
     context.cancel_timers(PATIENCE, BUSY)
-    context.set_timer(SETTLE, COLLECT_S if hang or _awaits_second_rank(context.job, incident) else SETTLE_S)
+    context.set_timer(SETTLE, COLLECT_S if is_hang or _awaits_second_rank(context.job, incident) else SETTLE_S)
     context.transition(Stage.SETTLING, incident.headline)
     _settle_sooner(context, incident)
 
@@ -127,6 +128,7 @@ def check_member(context: EventContext, node: Member) -> None:
         if runs_attempt and node.doing is Doing.FAILED:
             force_stop(context)
     elif job.stage not in TRAINING:
+        # The attempt has already failed (SETTLING or ENDING). The branches after this one are for a healthy attempt.
         gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
         if not runs_attempt and (node.boot != assignment.boot or gave_up):
             _add_lost_node(context, node)
@@ -172,9 +174,9 @@ def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None
     current = context.job.current
     if current is None or event.attempt != current.number or current.down:
         return
-    before = current.extended
+    previously_extended = current.extended
     current.extended = frozenset(event.nodes)
-    for name in sorted(before - current.extended):
+    for name in sorted(previously_extended - current.extended):
         if job.nodes[name].silent:
             handle_node_lost(context, job.nodes[name])
 
@@ -196,9 +198,11 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s
+    # The automatic patience depends on whether the suspect stalls in the script's own code.
     if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
         context.cancel_timers(PATIENCE)  # another minimum applies
     incident.suspected = event
+    # An event has `paths` if the ranks have run different code.
     incident.headline = summarize_paths(event.paths) if event.paths else with_source_lines(event)
     context.update_incident(incident)
 
@@ -219,20 +223,23 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         _wait_in_full(context, incident, event, "it has stalled here before")
     else:
         if PATIENCE not in job.timers:
-            left = incident.patience_left_s
-            context.set_timer(PATIENCE, idle_patience_s(job, event, context.now) if left is None else left)
+            paused_patience_s = incident.patience_left_s
+            context.set_timer(
+                PATIENCE, idle_patience_s(job, event, context.now) if paused_patience_s is None else paused_patience_s
+            )
         _report_wait(context, incident, event, "not proved", "patience")
 
 
 def _report_wait(context: EventContext, incident: Incident, event: Suspected, reason: str, setting: str) -> None:
     """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait."""
     job = context.job
-    ends = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
+    deadlines = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
+    # The collective timeout runs from the last progress, which was `detected_s` before the incident opened.
     timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
     if event.collective and is_adaptive(job) and timeout_at > context.now:
-        ends.append(timeout_at)
+        deadlines.append(timeout_at)
 
-    wait = min(ends) - incident.opened_at  # not what is left, because the text is read later
+    wait = min(deadlines) - incident.opened_at  # not what is left, because the text is read later
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "
         + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
@@ -329,8 +336,10 @@ def update_verdict(context: EventContext) -> None:
         return
 
     failures = incident.failures
+    # The surviving nodes have stopped their ranks for lack of a coordinator, which is no failure of theirs.
     if incident.lost_nodes and _lost_coordinator(context.job):
         failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
+    # The roll call may show a rank that has exited early with code 0, which no agent has reported as a failure.
     if incident.roll is not None and not incident.lost_nodes:
         failures = [*failures, *find_unreported_exits(failures, incident.roll)]
 
@@ -360,13 +369,14 @@ def update_verdict(context: EventContext) -> None:
 def _headline(job: Job, verdict: Verdict) -> str:
     """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
     incident = _current_incident(job)
+    # If zrun has waited long after the suspicion (`stood_s`), say how long the hang has lasted in all.
     if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
         lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
 
-    symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
-    waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
-    return PEER_LOST if symptom and waiting and not verdict.paths else verdict.headline
+    is_symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
+    awaits_other_nodes = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
+    return PEER_LOST if is_symptom and awaits_other_nodes and not verdict.paths else verdict.headline
 
 
 def _lost_coordinator(job: Job) -> bool:
@@ -395,18 +405,18 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     Node losses are normally retried without limit, but a flapping node interrupts all others each time. Membership
     faults have a limited budget, which progress refills like any other.
     """
-    earlier = {
+    lost_earlier = {
         node
         for incident in job.incidents
         if job.launched_after < incident.attempt < job.attempt
         for node in incident.lost_nodes
     }
 
-    lost_again = [node for node in lost_nodes if node in earlier]
-    alone = job.current is None or len(job.current.assignments) == 1
+    lost_again = [node for node in lost_nodes if node in lost_earlier]
+    is_single_node = job.current is None or len(job.current.assignments) == 1
     # A pod may be killed for a sudden need of memory, at the same point of each attempt.
     is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
-    if verdict.fault is not FaultClass.NODE or (alone and not is_pod) or not lost_again:
+    if verdict.fault is not FaultClass.NODE or (is_single_node and not is_pod) or not lost_again:
         return verdict
     because = f"{', '.join(lost_again)} was already lost and rejoined earlier in this launch"
     return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
@@ -473,6 +483,7 @@ def _current_incident(job: Job) -> Incident | None:
 
 
 def _add_evidence(context: EventContext, node: str, failures: list[Failure]) -> None:
+    """Replace the failures of `node` in the incident with its newest list, and reconsider the verdict."""
     incident = _current_incident(context.job)
     if incident is None or incident.suspicion or incident.decision:
         return  # failures after the decision result from the cleanup
@@ -531,6 +542,7 @@ def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
         return True
     if incident.suspected is not None:
         return node.collected >= incident.number
+    # The node's state has arrived, but its list of failures has not yet.
     if node.doing is Doing.FAILED and not any(failure.node == node.name for failure in incident.failures):
         return False
     return node.settled

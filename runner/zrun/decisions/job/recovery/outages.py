@@ -47,6 +47,7 @@ _WHY: Final = {
     Outage.TIMEOUT: "something that the script waited for did not answer in time",
 }
 _DISGUISED: Final = "the script had got through its set-up before the outage, so the outage probably caused this too"
+"""The reason for a failure in the set-up that comes during an outage, although its error shows none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
 
 
 def _failed_in_set_up(job: Job, failure: Failure) -> bool:
+    """Return whether the attempt has failed before any step, and no leak (`growth`) or limit on files explains that."""
     has_stepped = failure.phase == "step" or (job.current is not None and bool(job.current.first_step))
     return not has_stepped and failure.code in _SET_UP_FAILURES and not (failure.growth or failure.open_files_limit)
 
@@ -93,8 +95,8 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
     if lasted_s >= limit_s:
         return None
 
-    bounds = job.spec.restart.backoff.get(FaultClass.OUTAGE, DEFAULT_DELAY)
-    delay_s = min(max(bounds.min_s, round(lasted_s * _DELAY_SHARE)), bounds.max_s, limit_s - lasted_s)
+    delay_bounds = job.spec.restart.backoff.get(FaultClass.OUTAGE, DEFAULT_DELAY)
+    delay_s = min(max(delay_bounds.min_s, round(lasted_s * _DELAY_SHARE)), delay_bounds.max_s, limit_s - lasted_s)
     awaited = _name_awaited(job, incident)
     if not _has_taken_a_step(job):
         return _wait_briefly(job, attempt, incident, delay_s, awaited)
@@ -106,11 +108,11 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
     """Decide the wait of a job that has never taken a step; see `_UNPROVEN_S`."""
-    first = next(iter(_earlier_attempts(job)), attempt)
+    first_attempt = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
     # The longest delay after which another attempt of the same length would still end in time.
-    room_s = first.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
-    if first is attempt:  # one lost request must not end a job, however long its set-up takes
+    room_s = first_attempt.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
+    if first_attempt is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s
 
     if room_s < min(delay_s, 1.0):
@@ -151,6 +153,7 @@ def is_waiting(job: Job) -> bool:
 def _earlier_attempts(job: Job) -> list[AttemptRecord]:
     """Return the attempts before the current one that the same outage has ended, oldest first."""
     attempts: list[AttemptRecord] = []
+    # Go back as far as the user's latest launch or resume, or the last attempt that got further than all before it.
     for attempt in reversed(job.attempts):
         if attempt.number <= job.launched_after:
             break
@@ -163,6 +166,7 @@ def _earlier_attempts(job: Job) -> list[AttemptRecord]:
 
 
 def _incidents(job: Job, latest: Incident) -> list[Incident]:
+    """Return the incidents of the current outage, oldest first."""
     return [*(job.incidents[attempt.incident - 1] for attempt in _earlier_attempts(job) if attempt.incident), latest]
 
 
@@ -179,6 +183,7 @@ def _kind_of(job: Job, latest: Incident) -> str | None:
 
 
 def _name_awaited(job: Job, latest: Incident) -> str:
+    """Return the words for what the job is waiting for, such as its storage."""
     return name_awaited(_kind_of(job, latest))
 
 

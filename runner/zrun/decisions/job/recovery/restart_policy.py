@@ -46,9 +46,9 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
 _MAX_LOOP_REFUSALS: Final = 3
-"""A refusal recurs only if the ranks cannot write their ledger."""
+"""The limit on refused resumes in a row. Such a refusal recurs only if the ranks cannot write their ledger."""
 _MAX_REFUSALS: Final = 8
-"""Of any kind. A retried set-up takes two, and one more for each further folder that it refuses."""
+"""The limit on refusals of any kind in a row. A retried set-up takes two, and one more per further refused folder."""
 _MAX_OPTION_TRIES: Final = 8
 """More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
 _OPTION_HINT: Final = (
@@ -65,6 +65,7 @@ def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) 
     if verdict is None or verdict.failure is None or verdict.failure.kind not in _BEFORE_RANKS:
         return ()
 
+    # A node is proven if the job has run on it since the user's latest launch or resume.
     proven_nodes = {
         node
         for before in job.attempts
@@ -115,13 +116,14 @@ class Decision:
     waits: bool = False
     """The restart is one try in the wait for an outage to end."""
     first_incident: int | None = None
-    """The incident in which the bug first came, if this one does not show that step or batch."""
+    """The incident in which the bug first came. Set if it shows the bug's step or batch better than the latest."""
 
 
 def forbids_restarts(job: Job) -> bool:
     """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
     if job.spec is None:
         return False
+    # A script that takes no steps and appends to data files would append the same data again.
     would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
     return job.spec.observe or would_repeat or _has_no_restarts(job)
 
@@ -149,6 +151,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     # The user has launched an unfinished job again, whose agents are gone. No setting forbids that new attempt.
     if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
+    # The script has chosen its exit status on purpose.
     if incident.fault is FaultClass.EXIT:
         return Decision(restart=False, reason="zrun passes that status on")
     if spec.observe:
@@ -156,6 +159,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
     if incident.fault is FaultClass.REFUSAL:
         return _decide_for_refusal(job, attempt, incident)
+    # After an exception, the retry saves just before the failed step. This attempt has failed in that very save.
     if ended_in_retry_save(job, incident):
         reason = f"zrun's own save of step {job.spent.save_at} was under way; trying without it, which uses no restart"
         return Decision(restart=True, reason=reason, free=True)
@@ -183,16 +187,16 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
-    leaving = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
-    if _has_no_restarts(job) and not leaving:
+    all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
+    if _has_no_restarts(job) and not all_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
-    if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
+    if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
     if (wait := decide_wait(job, attempt, incident)) is not None:
         if wait.delay_s is None:
             return Decision(restart=False, reason=wait.reason)
-        delay_s = 0.0 if leaving else wait.delay_s
+        delay_s = 0.0 if all_leave else wait.delay_s
         return Decision(restart=True, reason=wait.reason, backoff_s=delay_s, free=True, waits=True)
 
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
@@ -231,6 +235,7 @@ def _decide_by_cause(
     if decision.restart and (wait := crash_backoff_s(crashes)) > decision.backoff_s:
         reason = f"{crashes} attempts in a row failed on {verdict.node}; retrying in {wait:g} s"
         return replace(decision, reason=reason, backoff_s=wait)
+    # After a device error, the retry waits for the GPU in the suspect steps, to find the step that causes it.
     if decision.restart and (steps := steps_to_synchronize(job, verdict.failure)):
         return replace(decision, sync_steps=steps)
     return decision
@@ -304,11 +309,11 @@ def _special_case(
     if blame.culprit is Culprit.UNDECIDED or made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
         return None
 
-    failed = job.spent.without_progress + 1
+    failures_in_a_row = job.spent.without_progress + 1
     allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
-    if failed <= allowed:
+    if failures_in_a_row <= allowed:
         return None
-    reason = f"{failed} attempts in a row without progress (max_without_progress {allowed})"
+    reason = f"{failures_in_a_row} attempts in a row without progress (max_without_progress {allowed})"
     return Decision(restart=False, reason=reason, recurs=recurs)
 
 
@@ -317,6 +322,7 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
     if decision.unfit or decision.free:
         return
     spent = job.spent
+    # The next decision compares this signature with its own, to recognize a repeat.
     spent.same_as = verdict.same_as
     spent.sync_steps = decision.sync_steps or spent.sync_steps
     # Since V3, zrun holds no host memory in the attempts after one that has run out of it.
@@ -329,6 +335,7 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
         spent.without_progress = 0 if advanced else spent.without_progress + 1
     if decision.charged is not None:
         spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
+        # A class with an unlimited budget does not count toward `max_restarts` either.
         if budget_limit(job, decision.charged) is not None:
             spent.restarts += 1
 
@@ -358,6 +365,7 @@ def _describe_exclusion(newcomers: Sequence[str]) -> str:
 
 
 def _not_restorable(job: Job, verdict: Verdict, failure: Failure) -> Decision:
+    """Fail a job whose checkpoint cannot be loaded, and say how to get past that."""
     hint = "select another checkpoint with checkpoint.resume, or start over with zrun launch --fresh"
     advice = hint
     if failure.code == ErrorCode.CHECKPOINT_MISMATCH:
@@ -378,6 +386,7 @@ def _crash_loop(verdict: Verdict, crashes: int) -> Decision:
 
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
+    """Restart without the bad data, or fail if the quarantine, the user's rules or the budget do not allow that."""
     if poison.lift or not poison.entries:
         recurs = bool(poison.lift)
         return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
@@ -430,5 +439,6 @@ def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultCla
     if made_progress(attempt):
         return 0.0
     wait: Backoff = restart.backoff.get(fault) or restart.backoff.get("crash") or DEFAULT_BACKOFF["crash"]
+    # The exponent is capped so that the power cannot overflow.
     doubled = wait.min_s * 2.0 ** min(job.spent.without_progress, 30)
     return min(wait.max_s, doubled)

@@ -60,6 +60,7 @@ class ResumePoint:
     how: str = ""
     """How the script would come to load its checkpoint."""
     missing: tuple[str, ...] = ()
+    """What the resume is known not to restore, in words, such as "a scheduler"."""
     obstacle: Obstacle | None = None
     advice: str = ""
     """The one option that would help against the obstacle."""
@@ -80,18 +81,19 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
     if job.spec is None or not has_work:
         return None
 
-    state = find_state(job, snapshot_step)
+    zrun_point = find_state(job, snapshot_step)
     script_point = _find_script_checkpoint(job)
-    if script_point is not None and state is not None and job.script_save is not None:
+    if script_point is not None and zrun_point is not None and job.script_save is not None:
         # The script's save wins if it is newer by more than `lead` steps. With None, it is never certain to win.
         lead = job.script_save.save.lead
-        return script_point if lead is not None and script_point.step > state.step + lead else state
-    return state or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
+        return script_point if lead is not None and script_point.step > zrun_point.step + lead else zrun_point
+    return zrun_point or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
 
 
 def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
     """Return the newest of zrun's own states that a restart may use."""
     current = job.current
+    # Once zrun has refused to resume the script's loop, none of the states saved until then is restored.
     if current is None or current.state_refused:
         return None
     missing = _name_missing(job, _NOT_IN_STATE)
@@ -113,6 +115,7 @@ def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
 
 
 def _find_script_checkpoint(job: Job) -> ResumePoint | None:
+    """Return the script's newest save, if a restart is known to load it."""
     if job.script_save is None or use_of_script_save(job, job.script_save) is not Use.LOADED:
         return None
 
@@ -127,11 +130,11 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
 
 def _find_starting_point(job: Job) -> ResumePoint | None:
     """Return the checkpoint from which the job's first attempt began. A restart is given the same one."""
-    trained = [attempt for attempt in job.attempts if attempt.first_step]
-    if not trained or not all(attempt.resumed_step for attempt in trained):
+    trained_attempts = [attempt for attempt in job.attempts if attempt.first_step]
+    if not trained_attempts or not all(attempt.resumed_step for attempt in trained_attempts):
         return None
 
-    first = trained[0]
+    first = trained_attempts[0]
     if first is not job.attempts[0] or first.resumed_tier != "disk" or first.resumed_step is None:
         return None
     if first.resumed_from and first.protection is not None and first.protection.saver == "zrun":
@@ -145,6 +148,8 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None) or Protection()
     )
     save = job.script_save.save if job.script_save is not None else None
+    # `use` is what a restart does with that save. IGNORED: the last restart has trained from the beginning. REFUSED:
+    # the script has accepted none of zrun's values for its resume option.
     use = use_of_script_save(job, job.script_save) if job.script_save is not None else None
     is_plain = protection.loop == "plain"
 
@@ -177,6 +182,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
 
 
 def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> str:
+    """Advise the user to name the arguments with which the script resumes. `save.arguments` is zrun's guess."""
     setting = "restart.args: " if spec.torchrun is None else "--restart-args="
     if spec.restart.args:
         return f"Check that {setting.rstrip(':= ')} makes the script load it."
@@ -234,8 +240,10 @@ def describe_saves(job: Job) -> str:
         return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"
     if point.obstacle is Obstacle.EXPORT:
         return f"{text}, but it holds no optimizer state, so a restart may repeat {everything}"
+    # The latest attempt has neither written this save nor resumed from it, so their steps cannot be compared.
     if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
         return f"{text} of attempt {last.attempt}"
+    # The ranks have left their work to other processes, whose steps zrun has not counted.
     if not attempt.watched:
         return text
     text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"

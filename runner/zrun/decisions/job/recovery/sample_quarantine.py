@@ -21,7 +21,7 @@ from zrun.decisions.job.state import Incident, Job
 
 _MAX_NAMED: Final = 3
 _BUGS: Final = frozenset({"ImportError", "ModuleNotFoundError", "NameError", "SyntaxError"})
-"""No data causes these."""
+"""These exceptions come from the code, never from a bad sample."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +60,7 @@ def awaits_next_strike(job: Job, incident: Incident) -> bool:
     Two bad samples raise the same error. That other samples were read is what tells them from a broken dataset.
     """
     suspects = _find_suspects(job, incident)
+    # These are the signatures of this failure and of the previous one.
     is_new_error = incident.verdict is not None and incident.verdict.same_as != job.spent.same_as
     others_were_read = any(suspect.sample.spare is not None for suspect in suspects)
     return others_were_read or (is_new_error and len(suspects) == 1)
@@ -85,12 +86,13 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
     if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return []
 
-    known = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
-    raised = {(read["source"], read["index"]) for read in _failed_reads(incident)} - known
-    if not raised:
+    quarantined = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
+    failed_samples = {(read["source"], read["index"]) for read in _failed_reads(incident)} - quarantined
+    if not failed_samples:
         return []
 
-    history: dict[tuple[str, int], list[tuple[int, FailedRead]]] = {key: [] for key in sorted(raised)}
+    # For each (source, index), the (attempt, read) of every failure since the user's latest launch or resume.
+    history: dict[tuple[str, int], list[tuple[int, FailedRead]]] = {key: [] for key in sorted(failed_samples)}
     for earlier in job.incidents:
         if earlier.attempt <= job.launched_after:
             continue
@@ -121,5 +123,7 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     nothing_is_readable = spent.poison_frame == frame_of(job, cause) and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []
-    before = next((attempt.quarantined for attempt in job.attempts if attempt.number == spent.poison_attempt), ())
-    return samples_among(entry for entry in job.quarantined if entry not in before)
+    older_entries = next(
+        (attempt.quarantined for attempt in job.attempts if attempt.number == spent.poison_attempt), ()
+    )
+    return samples_among(entry for entry in job.quarantined if entry not in older_entries)
