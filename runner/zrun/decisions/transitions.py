@@ -74,7 +74,7 @@ LEAVING: Final = frozenset({Stage.RENEWING, Stage.STOPPING})
 ACTIVE_STAGES: Final = TRAINING | LEAVING | {Stage.SETTLING, Stage.ENDING}
 """Stages in which processes of the latest attempt may be alive."""
 
-_FAULT: Final = {
+_FROM_TRAINING: Final = {
     Stage.SETTLING: "a fault is detected",
     Stage.STOPPING: "a stop or preemption is requested",
     Stage.RENEWING: "a restart is requested",
@@ -94,22 +94,22 @@ TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
         Stage.SETUP: "a node runs the setup commands",
         Stage.RUNNING: "every rank has completed a step",
         Stage.SUSPENDED: "all ranks are suspended",
-        **_FAULT,
+        **_FROM_TRAINING,
     },
     Stage.SETUP: {
         Stage.STARTING: "setup has finished on every node",
         Stage.RUNNING: "every rank has completed a step",
         Stage.SUSPENDED: "all ranks are suspended",
-        **_FAULT,
+        **_FROM_TRAINING,
     },
     Stage.RUNNING: {
         Stage.SUSPENDED: "all ranks are suspended",
-        **_FAULT,
+        **_FROM_TRAINING,
     },
     Stage.SUSPENDED: {
         Stage.STARTING: "ranks run again, no step yet",
         Stage.RUNNING: "ranks run again",
-        **_FAULT,
+        **_FROM_TRAINING,
     },
     Stage.SETTLING: {
         Stage.ENDING: "every node has reported its evidence, or the wait timed out",

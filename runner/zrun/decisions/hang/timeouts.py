@@ -26,9 +26,9 @@ PHASE_FLOOR_S: Final = 60.0
 """The minimum learned timeout for phases other than steps."""
 EXIT_S: Final = 60.0
 """The automatic timeout after the script's last line."""
-_OWN: Final = "own:"
+_CUSTOM_PREFIX: Final = "own:"
 """Precedes the name of a custom phase in `phases_s`, to keep it apart from the built-in phases."""
-_RECENT: Final = 256
+_RECENT_STEPS: Final = 256
 """The number of step samples retained; about one is taken per second."""
 
 
@@ -70,12 +70,12 @@ class Limits:
         self._watchdog = watchdog
 
         # The previous attempt's longest ordinary step and longest warm-up step.
-        self._before_s = before.step_s
-        self._before_warm_s = before.warm_s
+        self._previous_step_s = before.step_s
+        self._previous_warm_s = before.warm_s
 
         # This attempt's durations: of step 1, of the longest other warm-up step, and of recent ordinary steps.
         self._first_s = self._warm_s = 0.0
-        self._steps: deque[float] = deque(maxlen=_RECENT)
+        self._steps: deque[float] = deque(maxlen=_RECENT_STEPS)
 
         # These accumulate over all attempts.
         self._phases = dict(before.phases_s)
@@ -104,7 +104,10 @@ class Limits:
     def learned(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt."""
         return LearnedTimings(
-            self._recent_step(), max(self._warm_s, self._before_warm_s), dict(self._phases), tuple(self._pauses)
+            self._slowest_recent_step_s(),
+            max(self._warm_s, self._previous_warm_s),
+            dict(self._phases),
+            tuple(self._pauses),
         )
 
     def of(self, phase: Phase, warm: bool = False, own: str = "") -> Limit:
@@ -117,17 +120,17 @@ class Limits:
             case Phase.FIRST_STEP:
                 return _configured_limit("first_step", watchdog.first_step_s)
             case Phase.STEP:
-                return self._step(warm)
+                return self._step_limit(warm)
             case Phase.SAVE | Phase.EVAL:
                 name, seconds = ("save", watchdog.save_s) if phase is Phase.SAVE else ("eval", watchdog.eval_s)
-                return self._other(phase, name) if seconds is None else _configured_limit(name, seconds)
+                return self._learned_phase_limit(phase, name) if seconds is None else _configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
                 why = "then a suspect, which is killed after 10 min without work"
                 return _configured_limit("exit", watchdog.exit_s, EXIT_S, why)
             case Phase.OWN:
                 if own in watchdog.phases_s:
                     return Limit(own, watchdog.phases_s[own], "watchdog.phases")
-                return self._other(phase, own or "own phases", own)
+                return self._learned_phase_limit(phase, own or "own phases", own)
 
     def table(self) -> list[Limit]:
         """Return all current timeouts, for display."""
@@ -136,25 +139,26 @@ class Limits:
         ]
         configured_s = self._watchdog.phases_s
         learned_names = sorted(
-            {name.removeprefix(_OWN) for name in self._phases if name.startswith(_OWN)} - {*configured_s, ""}
+            {name.removeprefix(_CUSTOM_PREFIX) for name in self._phases if name.startswith(_CUSTOM_PREFIX)}
+            - {*configured_s, ""}
         )
         rows += [Limit(name, seconds, "watchdog.phases") for name, seconds in configured_s.items()]
         # The last row, which has no phase name, stands for the custom phases that have not been seen yet.
         return rows + [self.of(Phase.OWN, own=name) for name in learned_names] + [self.of(Phase.OWN)]
 
-    def _recent_step(self) -> float:
-        return max(self._steps, default=self._before_s)
+    def _slowest_recent_step_s(self) -> float:
+        return max(self._steps, default=self._previous_step_s)
 
-    def _step(self, warm: bool) -> Limit:
+    def _step_limit(self, warm: bool) -> Limit:
         watchdog = self._watchdog
         if watchdog.step_s is not None:
             return Limit("step", watchdog.step_s, "watchdog.step")
 
         floor = max(watchdog.min_step_s, self._pause_floor())
         if warm or not self._steps:
-            return self._early_step(floor, warm)
+            return self._early_step_limit(floor, warm)
 
-        slowest = self._recent_step()
+        slowest = self._slowest_recent_step_s()
         seconds = _scale_and_clamp(slowest, floor)
         # The three results differ only in their explanation of which bound has decided.
         if seconds == watchdog.min_step_s:
@@ -165,11 +169,11 @@ class Limits:
             "step", seconds, f"learned: {seconds / slowest:.3g} x the slowest recent step of {format_seconds(slowest)}"
         )
 
-    def _early_step(self, floor: float, warm: bool) -> Limit:
+    def _early_step_limit(self, floor: float, warm: bool) -> Limit:
         """Return the step timeout before this attempt has typical timings, capped at `first_step`."""
         ceiling = _configured_limit("first_step", self._watchdog.first_step_s).seconds
-        if self._before_s:
-            slowest = max(self._before_s, self._before_warm_s)
+        if self._previous_step_s:
+            slowest = max(self._previous_step_s, self._previous_warm_s)
             early_floor = WARM_FLOOR_S
             source = "an earlier attempt"
         elif self._first_s or self._warm_s:
@@ -185,7 +189,7 @@ class Limits:
         """Return a minimum timeout that covers recurring pauses. A single pause may be a fluke and is ignored."""
         return 1.25 * max(self._pauses) if len(self._pauses) > 1 else 0.0
 
-    def _other(self, phase: Phase, name: str, own: str = "") -> Limit:
+    def _learned_phase_limit(self, phase: Phase, name: str, own: str = "") -> Limit:
         """Return the learned timeout of a phase other than a step."""
         longest_s = self._phases.get(_key(phase, own))
         if longest_s is None:
@@ -198,7 +202,7 @@ class Limits:
 
 
 def _key(phase: Phase, own: str) -> str:
-    return _OWN + own if phase is Phase.OWN else phase.label
+    return _CUSTOM_PREFIX + own if phase is Phase.OWN else phase.label
 
 
 def format_seconds(seconds: float) -> str:

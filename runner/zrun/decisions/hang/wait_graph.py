@@ -120,7 +120,9 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
         return WaitCause("not-arrived", outside, _describe_waits(outside, waits))
     if cycle := _find_cycles(waits, awaited_ranks):
         certain = all(inside[rank].blocking for rank in cycle)
-        sides = _one_of_each(_group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group)))
+        sides = _first_rank_of_each(
+            _group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group))
+        )
         return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain, sides)
     # The chains end at ranks that are stuck in another collective, which all of its members have entered.
     return WaitCause("behind", tuple(chain_ends), _describe_waits(tuple(chain_ends), waits))
@@ -272,11 +274,13 @@ def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
         else:
             continue
         because = (f"{difference}: {_format_groups(parties)}",)
-        return WaitCause("mismatched", tuple(sorted(at_sequence)), because, certain=True, sides=_one_of_each(parties))
+        return WaitCause(
+            "mismatched", tuple(sorted(at_sequence)), because, certain=True, sides=_first_rank_of_each(parties)
+        )
     return None
 
 
-def _one_of_each(parties: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
+def _first_rank_of_each(parties: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
     return tuple(ranks[0] for ranks in parties.values())[:_MAX_SIDES]
 
 

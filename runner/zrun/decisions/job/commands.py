@@ -297,9 +297,9 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
     job = context.job
     before = context.spec
-    # Unlike `or`, `|` runs both.
-    changed = _update_spec(context, command) | roll_back(context, command)
-    if not job.over and not changed:
+    has_new_spec = _update_spec(context, command)
+    has_rollback = roll_back(context, command)
+    if not (job.over or has_new_spec or has_rollback):
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
 

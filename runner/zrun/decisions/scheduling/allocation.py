@@ -67,7 +67,7 @@ class _Allocator:
         """What is still free on each node."""
         for claim in claims:
             _deduct_occupied(claim, self._left)
-        self._given = {claim.job: dict(claim.settled) for claim in claims}
+        self._nodes_by_job = {claim.job: dict(claim.settled) for claim in claims}
         """The nodes that each job has been given so far."""
         self._reservation: _Reservation | None = None
         """The reservation of the first waiting job."""
@@ -82,15 +82,17 @@ class _Allocator:
             self._grant(waiting[0], waiting[0].most)
 
         why = {claim.job: self._explain_wait(claim) for claim in waiting}
-        return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._given.items()}
+        return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._nodes_by_job.items()}
 
     def _try_allocate(self, claim: ResourceRequest) -> bool:
         """Allocate at least the job's minimum or nothing.
 
         The first job that must wait for others gets a reservation.
         """
-        held_nodes = [node for node in self._given[claim.job] if node in self._left and node not in claim.spoiled]
-        free_nodes = self._free(claim)
+        held_nodes = [
+            node for node in self._nodes_by_job[claim.job] if node in self._left and node not in claim.spoiled
+        ]
+        free_nodes = self._eligible_nodes(claim)
         if len(held_nodes) + len(free_nodes) >= claim.least:
             self._grant(claim, claim.most, free_nodes)
             return True
@@ -101,9 +103,9 @@ class _Allocator:
             self._reservation = reservation if reservation.is_satisfiable else None
         return False
 
-    def _free(self, claim: ResourceRequest) -> list[str]:
+    def _eligible_nodes(self, claim: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
-        job_nodes = self._given[claim.job]
+        job_nodes = self._nodes_by_job[claim.job]
         # A node is `alone` if one job has exclusive use of it.
         eligible_nodes = [
             node
@@ -124,14 +126,14 @@ class _Allocator:
 
     def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
         """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
-        job_nodes = self._given[claim.job]
+        job_nodes = self._nodes_by_job[claim.job]
         # Nodes with unkillable processes stay with the job, but do not count as usable.
         most += len(claim.spoiled)
         if len(job_nodes) >= most:
             return
 
         if free is None:
-            free = self._free(claim)
+            free = self._eligible_nodes(claim)
         for node in free:
             if len(job_nodes) >= most:
                 return
@@ -152,7 +154,7 @@ class _Allocator:
         """Explain why suitable nodes are unavailable to the job, grouped by reason."""
         by_reason: dict[str, list[str]] = {}
         for node, left in self._left.items():
-            if node not in self._given[claim.job] and not claim.unwanted(node):
+            if node not in self._nodes_by_job[claim.job] and not claim.unwanted(node):
                 by_reason.setdefault(self._obstacle(claim, left) or "free, but not enough", []).append(node)
         reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
         return "; ".join(reasons)
@@ -178,14 +180,16 @@ class _Reservation:
             if capacity.returning or not capacity.closed
         }
 
-        self._usable = self._usable_nodes()
+        self._fitting_if_empty = self._usable_nodes()
         """The nodes on which the job would fit if they were empty."""
         for later_claim in later:
             _deduct_occupied(later_claim, self._left)
-        self._open = self._usable_nodes()
-        """Those on which it fits beside the later jobs."""
-        occupied_nodes = sorted(self._usable - self._open, key=lambda node: (len(self._left[node].jobs), node))
-        self._awaited = set(occupied_nodes[: max(0, claim.least - len(self._open))])
+        self._still_fitting = self._usable_nodes()
+        """The nodes on which it fits beside the later jobs."""
+        occupied_nodes = sorted(
+            self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._left[node].jobs), node)
+        )
+        self._awaited = set(occupied_nodes[: max(0, claim.least - len(self._still_fitting))])
         """Needed nodes that later jobs already occupy. No further job may start on them."""
 
     def _usable_nodes(self) -> set[str]:
@@ -199,13 +203,17 @@ class _Reservation:
     @property
     def is_satisfiable(self) -> bool:
         """Whether the job fits once all others have ended. If not, it does not hold up later jobs."""
-        return len(self._usable) >= self._claim.least
+        return len(self._fitting_if_empty) >= self._claim.least
 
     def forbids(self, claim: ResourceRequest, node: str) -> str:
         """Return why this request may not take the node, or "" if it may."""
         if claim.job != self._claim.job and node in self._awaited:
             return f"reserved for {self._claim.job}, which was submitted first"
-        if claim.job == self._claim.job or node not in self._open or len(self._open) > self._claim.least:
+        if (
+            claim.job == self._claim.job
+            or node not in self._still_fitting
+            or len(self._still_fitting) > self._claim.least
+        ):
             return ""
 
         # The waiting job cannot spare this node. Try on a copy whether both jobs would fit on it.
@@ -218,7 +226,7 @@ class _Reservation:
         if claim.job != self._claim.job and node in self._left:
             self._left[node].take(claim.job, claim.need)
             if self._left[node].lacks(self._claim.need):
-                self._open.discard(node)
+                self._still_fitting.discard(node)
 
 
 def _deduct_occupied(claim: ResourceRequest, left: Mapping[str, FreeCapacity]) -> None:

@@ -21,7 +21,7 @@ MIN_HALF_S: Final = 10.0
 MAX_HALF_S: Final = 300.0
 MIN_HALF_STEPS: Final = 5
 """These three bound each half of the stretch of time that is judged; see `DataWaitDetector`."""
-_ALIKE: Final = 0.85
+_MIN_STEADY_RATIO: Final = 0.85
 """The least ratio of the halves' shares. Otherwise the share is still moving, as while a cache fills."""
 _READINGS_PER_HALF: Final = 10
 _WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
@@ -82,8 +82,8 @@ class DataWaitDetector:
         if begins_epoch and self._starts_slowly(self._origin, last):
             return _if_widespread(self._origin, last, loader)
 
-        middle = self._before(last, half_s)
-        first = middle and self._before(middle, half_s)
+        middle = self._reading_before(last, half_s)
+        first = middle and self._reading_before(middle, half_s)
         if middle is None or first is None:
             return []
         earlier = middle.mean.since(first.mean).share(Part.DATA)
@@ -92,7 +92,7 @@ class DataWaitDetector:
         if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
             return [_WITHDRAWN]
         is_high = min(earlier, later, since_previous.share(Part.DATA)) >= MIN_SHARE
-        is_steady = min(earlier, later) >= _ALIKE * max(earlier, later)
+        is_steady = min(earlier, later) >= _MIN_STEADY_RATIO * max(earlier, later)
         return _if_widespread(first, last, loader) if is_high and is_steady else []
 
     def _starts_slowly(self, origin: _Reading, last: _Reading) -> bool:
@@ -102,7 +102,7 @@ class DataWaitDetector:
         is_enough = len(epochs) == 2 and whole.total_s >= 2 * MIN_HALF_S
         return is_enough and all(spent.share(Part.WORKERS) >= MIN_SHARE for spent in (whole, *epochs))
 
-    def _before(self, end: _Reading, half_s: float) -> _Reading | None:
+    def _reading_before(self, end: _Reading, half_s: float) -> _Reading | None:
         """Return the latest reading that lies half a stretch before `end`."""
         for reading in reversed(self._readings):
             half = end.mean.since(reading.mean)

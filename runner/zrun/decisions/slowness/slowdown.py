@@ -64,7 +64,7 @@ class SlowdownDetector:
     def __init__(self) -> None:
         self.steady_since = 0
         """The step at which the speed last changed, or 0."""
-        self._last: Account | None = None
+        self._window_start: Account | None = None
         """The account at which the unfinished window began."""
         self._windows: list[_Window] = []
         self._reported: list[_Reported] = []
@@ -83,14 +83,14 @@ class SlowdownDetector:
 
     def _add_window(self, mean: Account) -> bool:
         """Close the unfinished window if it has enough steps and seconds, and return whether it was closed."""
-        window_start = self._last = self._last or mean
+        window_start = self._window_start = self._window_start or mean
         spent = mean.since(window_start)
         training_s = spent.total_s - spent.parts_s[Part.EVAL]
         window_s = min(MAX_WINDOW_S, max(MIN_WINDOW_S, mean.total_s / _WINDOWS_PER_ATTEMPT))
         if spent.steps < MIN_WINDOW_STEPS or training_s < window_s:
             return False
 
-        self._last = mean
+        self._window_start = mean
         self._windows.append(_Window(window_start.steps, spent, math.log(training_s / spent.steps)))
         if len(self._windows) > _MAX_EARLIER_WINDOWS + 2 * RECENT_WINDOWS:
             # Thin out the older ones, but keep the first: they show a slowdown that has crept in.

@@ -42,7 +42,7 @@ class ViewCache:
     def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
         """Build an incident's view, and cache it if it can no longer change."""
         view = incident_summary(job, incident, wall_clock)
-        if _final(job, incident.attempt):
+        if _is_final(job, incident.attempt):
             self._incidents[incident.number] = view
         return view
 
@@ -53,7 +53,7 @@ class ViewCache:
             **attempt_summary(job, attempt, now, wall_clock),
             "ends": rank_exits_view(attempt, ended.get(attempt.number)),
         }
-        if _final(job, attempt.number):
+        if _is_final(job, attempt.number):
             self._attempts[attempt.number] = view
         return view
 
@@ -73,7 +73,7 @@ def _was_healthy_pause(incident: Incident) -> bool:
     )
 
 
-def _final(job: Job, attempt: int) -> bool:
+def _is_final(job: Job, attempt: int) -> bool:
     """Return whether an attempt is final. The previous attempt's cost is known only once the latest makes steps."""
     return attempt <= job.attempt - 2
 

@@ -63,7 +63,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
 
     description, details = describe_cause(job, incident, nodes)
     growth = failure.growth if failure is not None else None
-    where = _first(failure.where if failure else None, stall.where if stall else None)
+    where = _first_known(failure.where if failure else None, stall.where if stall else None)
     # If zrun has ended the rank, its exit code and signal say nothing about the cause. Nor does its error code, unless
     # that says that a save was cut off.
     is_ended_by_zrun = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
@@ -96,8 +96,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
-            "step": _first(failure.named_step if failure else None, stall.step if stall else None),
-            "batch": _first(failure.batch if failure else None, stall.batch if stall else None),
+            "step": _first_known(failure.named_step if failure else None, stall.step if stall else None),
+            "batch": _first_known(failure.batch if failure else None, stall.batch if stall else None),
             "collective": _collective(incident),
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
@@ -220,7 +220,7 @@ def _collective(incident: Incident) -> str | None:
     is_stall = verdict is None or verdict.fault is FaultClass.HANG
     if not is_stall and failure is not None and failure.kind is not FailureKind.EARLY and failure.collective is None:
         return None
-    return _first(stall.collective if stall else None, failure.collective if failure else None)
+    return _first_known(stall.collective if stall else None, failure.collective if failure else None)
 
 
 def _is_lost_node_unknown(job: Job, incident: Incident) -> bool:
@@ -239,5 +239,5 @@ def _nodes_of(incident: Incident) -> list[str]:
     return sorted(nodes) or ([verdict.node] if verdict is not None and verdict.node else [])
 
 
-def _first(preferred: _T | None, fallback: _T | None) -> _T | None:
+def _first_known(preferred: _T | None, fallback: _T | None) -> _T | None:
     return preferred if preferred is not None else fallback

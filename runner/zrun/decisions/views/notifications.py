@@ -82,7 +82,9 @@ def _finding(job: Job, record: FindingRecord) -> Notification:
     """Report a finding. The key omits the attempt, so one that outlasts a restart is sent only once."""
     finding = record.finding
     facts = {"attempt": record.attempt, "code": finding.code, "next": finding.hint or None}
-    return Notification(f"finding-{finding.key}", finding.topic, _cut(f"{job.job}: {finding.text}"), _known(facts))
+    return Notification(
+        f"finding-{finding.key}", finding.topic, _cut(f"{job.job}: {finding.text}"), _without_none(facts)
+    )
 
 
 def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
@@ -118,7 +120,7 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
         f"; {describe_skipped(entry)}" for entry in attempt.quarantined if entry not in previous.quarantined
     )
     text = _cut(f"{job.job} restarted{origin}{why}", skipped)
-    return Notification(f"restarted-{attempt.number}", "restarted", text, _known(facts))
+    return Notification(f"restarted-{attempt.number}", "restarted", text, _without_none(facts))
 
 
 def _end(job: Job, ended_at: float) -> Notification:
@@ -135,10 +137,10 @@ def _end(job: Job, ended_at: float) -> Notification:
 
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
     facts["skipped_batches"] = ", ".join(job.quarantined) or None
-    return Notification(f"{category}-{ended_at:.3f}", category, text, _known(facts))
+    return Notification(f"{category}-{ended_at:.3f}", category, text, _without_none(facts))
 
 
-def _known(facts: dict[str, Any]) -> dict[str, Any]:
+def _without_none(facts: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in facts.items() if value is not None}
 
 

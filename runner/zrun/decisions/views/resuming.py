@@ -27,7 +27,7 @@ _OBSTACLES: Final = {
     Obstacle.NEVER: "because checkpoint.resume is never",
 }
 """These complete the sentence "The job would start over from step 1"."""
-_TRAINS: Final = {JobState.RUNNING, JobState.STOPPING}
+_TRAINING_STATES: Final = {JobState.RUNNING, JobState.STOPPING}
 
 
 def resume_point_view(
@@ -42,7 +42,7 @@ def resume_point_view(
     current = job.current
     is_live = snapshot_step is not None and not job.over
     has_begun = current is not None and (current.has_trained or bool(current.first_step))
-    is_between_attempts = job.state not in _TRAINS and job.state is not JobState.STARTING
+    is_between_attempts = job.state not in _TRAINING_STATES and job.state is not JobState.STARTING
     if job.state is JobState.SUCCEEDED or (is_live and (is_between_attempts or not has_begun)):
         return None
     point = find_resume_point(job, snapshot_step if is_live else None)
@@ -66,7 +66,7 @@ def resume_point_view(
     missing_mirror = None
     if is_live and snapshot_step:
         missing_mirror = next(filter(None, missing_mirrors), None)
-    elif point.tier == "memory" and _has_other_nodes(job):
+    elif point.tier == "memory" and _has_changed_nodes(job):
         # The attempt has no snapshot of its own yet, and relies on the one from which it has resumed.
         missing_mirror = "nothing has been mirrored since the job's nodes changed"
 
@@ -112,7 +112,7 @@ def _has_several_hosts(job: Job) -> bool:
     return any(not other.host or other.host != assignments[0].host for other in assignments[1:])
 
 
-def _has_other_nodes(job: Job) -> bool:
+def _has_changed_nodes(job: Job) -> bool:
     """Whether the current attempt runs on several hosts, and not on the nodes of the previous one."""
     if len(job.attempts) < 2:
         return False

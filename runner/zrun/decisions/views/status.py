@@ -114,7 +114,7 @@ def _on_disk(checkpoint: CheckpointRecord) -> CheckpointStatus:
     }
 
 
-_SAVE_FAILURES: Final = 5
+_MAX_SAVE_FAILURES: Final = 5
 """How many of the latest failed saves are shown."""
 
 
@@ -271,23 +271,24 @@ def _outline(
         "attempt": job.attempt,
         "step": _step(job, live_rows),
         "total_steps": max((node.total_steps for node in nodes.values()), default=0) or None,
-        "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
-        "goodput": None if until is None else goodput(job, until, _completed(live_rows), standstill, saves),
+        # The slowest rank's last step.
+        "step_s": _round_finite(max((row.step_s for row in rows), default=0.0), 6) or None,
+        "goodput": None if until is None else goodput(job, until, _completed_step(live_rows), standstill, saves),
         "nodes": _nodes(job, nodes, standstill.limit_s),
         "incident": fatal_incident(job),
         "hint": next_step(job),
         "attempts": _attempts(job, rows, now, wall_clock, past),
         "incidents": past.incidents(job, wall_clock),
-        "checkpoints": checkpoints_view(job, _copies(job, nodes)),
+        "checkpoints": checkpoints_view(job, _node_snapshots(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
         "resume_point": resume_point_view(
             job,
-            None if now is None else common_snapshot_step(_copies(job, nodes)),
+            None if now is None else common_snapshot_step(_node_snapshots(job, nodes)),
             _missing_mirrors(job, nodes),
             _mirrored_step(job, nodes),
         ),
-        "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
+        "save_failures": truncate_strings(job.save_failures[-_MAX_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
         "submitted": wall_clock(job.submitted_at),
         "quarantined": list(job.quarantined),
@@ -404,7 +405,7 @@ def _rows(nodes: Nodes) -> list[RankRow]:
     return [row for node in nodes.values() for row in node.rows]
 
 
-def _names(job: Job, nodes: Nodes) -> list[str]:
+def _node_names(job: Job, nodes: Nodes) -> list[str]:
     """Nodes of the newest attempt in the order of their ranks, then those that only wait."""
     assigned = list(job.current.nodes) if job.current is not None else []
     return assigned + sorted({*job.nodes, *nodes}.difference(assigned))
@@ -421,14 +422,14 @@ def _step(job: Job, rows: Sequence[RankRow]) -> int:
     return min(row.step for row in rows) if any(row.step for row in rows) else reached_step(job, 0)
 
 
-def _completed(rows: Sequence[RankRow]) -> int:
+def _completed_step(rows: Sequence[RankRow]) -> int:
     """Return the step that all ranks have completed. A row has the step that its rank is in, unless it has finished."""
     if not rows or any(RowFlag.STEPPING not in row.flags for row in rows):
         return 0
     return min(row.step if RowFlag.FINISHED in row.flags else row.step - 1 for row in rows)
 
 
-def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
+def _node_snapshots(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
     """Return the (step, bytes) of the newest snapshot on each node of the latest attempt, or None where it has none."""
     members = job.current.nodes if job.current is not None else ()
     return [nodes[name].memory if name in nodes else None for name in members]
@@ -447,7 +448,8 @@ def _mirrored_step(job: Job, nodes: Nodes) -> int:
 def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
     hung = hung_ranks(job)
     view = [
-        _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.over) for name in _names(job, nodes)
+        _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.over)
+        for name in _node_names(job, nodes)
     ]
     spares = set(job.spares) if not job.over else set()
     return [{**node, "state": "spare"} if node["state"] == "ok" and node["node"] in spares else node for node in view]
@@ -528,7 +530,7 @@ def rank_view(
         "phase": own_phase or row.phase.label,
         "step": row.step,
         "batch": str(row.batch) if row.batch is not None else None,
-        "age_s": _seconds(row.age_s + (0.0 if ended else heard_s)),
+        "age_s": _round_finite(row.age_s + (0.0 if ended else heard_s)),
         "state": _rank_state(row, ended=ended),
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
         "hung": row.rank in hung and not ended,
@@ -536,8 +538,8 @@ def rank_view(
         "watched": RowFlag.UNSEEN not in row.flags,
         "can_save": RowFlag.STOPS_AT_STEP in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
-        "cpu": _seconds(row.cpu, 2),
-        "step_s": _seconds(row.step_s, 6),
+        "cpu": _round_finite(row.cpu, 2),
+        "step_s": _round_finite(row.step_s, 6),
         "wait_share": None if row.wait_share is None else round(row.wait_share, 3),
     }
 
@@ -561,11 +563,11 @@ def _attempts(
     begun = min((row.step for row in rows), default=0)
     if view and begun:
         view[-1]["last_step"] = max(view[-1]["last_step"] or 0, begun)
-        view[-1]["completed_step"] = max(view[-1].get("completed_step") or 0, _completed(rows)) or None
+        view[-1]["completed_step"] = max(view[-1].get("completed_step") or 0, _completed_step(rows)) or None
     return view
 
 
-def _seconds(value: float, digits: int = 3) -> float:
+def _round_finite(value: float, digits: int = 3) -> float:
     """Round a number from an agent, replacing NaN and infinity, which JSON cannot represent."""
     return round(value, digits) if math.isfinite(value) else 0.0
 

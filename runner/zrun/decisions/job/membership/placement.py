@@ -42,7 +42,7 @@ def choose_nodes(
     unhealthy: list[str] = []
     obstacles: list[str] = []
     for node in nodes:
-        obstacle = _check_eligibility(node, spec)
+        obstacle = _why_ineligible(node, spec)
         if obstacle:
             obstacles.append(f"{node.name} {obstacle}")
         elif node.hardware_problem:
@@ -75,7 +75,7 @@ def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, assigned: Seque
     """Return the sorted names of eligible, healthy nodes that are not in `assigned`."""
     taken = set(assigned)
     free = (node for node in nodes if node.name not in taken and not node.hardware_problem)
-    return sorted(node.name for node in free if not _check_eligibility(node, spec))
+    return sorted(node.name for node in free if not _why_ineligible(node, spec))
 
 
 def choose_spares(
@@ -114,7 +114,7 @@ def check_placement(name: str, report: NodeReport, spec: JobSpec) -> str:
         return "belongs to another workload"
     if not _has_placement_rules(spec):
         return ""
-    return _check_rules(Member(name, labels=report.labels, networks=report.networks), spec)
+    return _why_ruled_out(Member(name, labels=report.labels, networks=report.networks), spec)
 
 
 def _has_placement_rules(spec: JobSpec) -> bool:
@@ -123,11 +123,11 @@ def _has_placement_rules(spec: JobSpec) -> bool:
     return bool(rules.hosts or rules.exclude or rules.labels or rules.interface != "auto")
 
 
-def _check_eligibility(node: Member, spec: JobSpec) -> str:
-    return _check_rules(node, spec) or _check_readiness(node)
+def _why_ineligible(node: Member, spec: JobSpec) -> str:
+    return _why_ruled_out(node, spec) or _why_not_ready(node)
 
 
-def _check_rules(node: Member, spec: JobSpec) -> str:
+def _why_ruled_out(node: Member, spec: JobSpec) -> str:
     """Return why the job's placement rules exclude the node, or ""."""
     if not _has_placement_rules(spec):
         return ""
@@ -148,7 +148,7 @@ def _check_rules(node: Member, spec: JobSpec) -> str:
     return ""
 
 
-def _check_readiness(node: Member) -> str:
+def _why_not_ready(node: Member) -> str:
     """Return why the node cannot take an attempt right now, or ""."""
     if node.unfit:
         return f"could not start this job: {node.unfit}"

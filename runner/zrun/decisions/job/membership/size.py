@@ -104,8 +104,7 @@ def _find_state_step(job: Job, nodes: int) -> int:
     if has_failed_to_resume and len(attempt.assignments) != nodes and attempt.number > job.launched_after:
         return 0
 
-    # With None as the snapshot's step, only checkpoints are considered.
-    on_disk = find_state(job, None)
+    on_disk = find_state(job, snapshot_step=None)
     steps = [on_disk.step if on_disk is not None else 0]
     reachable = [node for node in job.nodes.values() if not (node.gone or node.silent)]
     steps += [node.snapshot.step for node in reachable if node.snapshot is not None]

@@ -190,7 +190,7 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
 
 def _may_come_from_batch(job: Job, failure: Failure) -> bool:
     """Return whether the batch's content can have caused this kind of failure."""
-    if not _is_of_device(job, failure):
+    if not _is_device_failure(job, failure):
         return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
     if failure.code == ErrorCode.DEVICE_ERROR:
         return failure.batch_is_suspect
@@ -275,12 +275,12 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 def strike_key(job: Job, failure: Failure) -> str:
     """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`."""
     if _is_in_framework_step(failure):  # an augmentation may change the id, and either of two ranks may raise first
-        error = failure.code if _is_of_device(job, failure) else failure.exception
+        error = failure.code if _is_device_failure(job, failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
     return f"{failure.batch}@{failure.rank}"
 
 
-def _is_of_device(job: Job, failure: Failure) -> bool:
+def _is_device_failure(job: Job, failure: Failure) -> bool:
     """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
 
     Before V8, such a failure was compared by its exception and line, like any other.
@@ -290,6 +290,6 @@ def _is_of_device(job: Job, failure: Failure) -> bool:
 
 def frame_of(job: Job, failure: Failure) -> str:
     """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
-    if _is_of_device(job, failure):
+    if _is_device_failure(job, failure):
         return failure.code
     return f"{failure.exception} at {failure.where}"

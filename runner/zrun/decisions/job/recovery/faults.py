@@ -495,7 +495,7 @@ def _add_evidence(context: EventContext, node: str, failures: list[Failure]) -> 
 
 def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) -> None:
     if _current_incident(context.job) is None:
-        _confirm_incident(context, failures, "", "")
+        _confirm_incident(context, failures, lost_node="", summary="")
     else:
         _add_evidence(context, failures[0].node, failures)
     force_stop(context)

@@ -27,7 +27,7 @@ from zrun.spec.job import Backoff
 DEFAULT_DELAY: Final = Backoff(2.0, 120.0)
 _DELAY_SHARE: Final = 1 / 3
 """The delay is this share of the outage so far, which bounds the time lost after its end."""
-_UNPROVEN_S: Final = 40.0
+_STEPLESS_LIMIT_S: Final = 40.0
 """A job without a step gets a third or later attempt only if that would end within this time of the first one's
 start."""
 _SET_UP_FAILURES: Final = frozenset(
@@ -41,12 +41,14 @@ _SET_UP_FAILURES: Final = frozenset(
     }
 )
 """The codes of the failures that missing data can cause in a set-up."""
-_WHY: Final = {
+_REASON_BY_KIND: Final = {
     Outage.STORAGE: "the storage returned an error",
     Outage.SERVER: "a server could not be reached, or answered that it was unavailable",
     Outage.TIMEOUT: "something that the script waited for did not answer in time",
 }
-_DISGUISED: Final = "the script had got through its set-up before the outage, so the outage probably caused this too"
+_DISGUISED_REASON: Final = (
+    "the script had got through its set-up before the outage, so the outage probably caused this too"
+)
 """The reason for a failure in the set-up that comes during an outage, although its error shows none."""
 
 
@@ -70,10 +72,10 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
         return verdict
 
-    if failure.outage in _WHY:
-        why = _WHY[Outage(failure.outage)]
+    if failure.outage in _REASON_BY_KIND:
+        why = _REASON_BY_KIND[Outage(failure.outage)]
     elif _failed_in_set_up(job, failure) and _earlier_attempts(job) and _has_taken_a_step(job):
-        why = _DISGUISED
+        why = _DISGUISED_REASON
     else:
         return verdict
     return replace(verdict, fault=FaultClass.OUTAGE, because=(*verdict.because[:1], why, *verdict.because[1:]))
@@ -107,11 +109,11 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
 
 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
-    """Decide the wait of a job that has never taken a step; see `_UNPROVEN_S`."""
+    """Decide the wait of a job that has never taken a step; see `_STEPLESS_LIMIT_S`."""
     first_attempt = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
     # The longest delay after which another attempt of the same length would still end in time.
-    room_s = first_attempt.ordered_at + _UNPROVEN_S - incident.opened_at - attempt_s
+    room_s = first_attempt.ordered_at + _STEPLESS_LIMIT_S - incident.opened_at - attempt_s
     if first_attempt is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s
 

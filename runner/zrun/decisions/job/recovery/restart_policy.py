@@ -6,7 +6,7 @@ The first of these steps that has an answer decides:
 1. `_decide`: settings and errors that rule out a restart, and the free restarts after a refusal or in an outage.
 2. `_decide_by_cause`: a resume option that has not worked, or a node that is to blame. If a job has already run and
    cannot start on a new node, the fault counts against that node.
-3. `_special_case`: bad data (*poison*), a bug, or too many attempts without progress.
+3. `_decide_by_blame`: bad data (*poison*), a bug, or too many attempts without progress.
 4. `_decide_by_budget`: the ordinary restart.
 
 In a *refusal*, zrun's code in the ranks ends an attempt on purpose, so that the next one resumes in another way. A
@@ -226,7 +226,7 @@ def _decide_by_cause(
 
     # These are crashes of a node's agent or shim, not of the script.
     crashes = consecutive_crashes(job, incident)
-    if rule is None and (special := _special_case(job, attempt, incident, verdict, crashes)):
+    if rule is None and (special := _decide_by_blame(job, attempt, incident, verdict, crashes)):
         return special
 
     decision = _decide_by_budget(
@@ -289,7 +289,7 @@ def _decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdic
     return Decision(restart=True, reason=reason, exclude=(move.node,), move=move, sync_steps=steps)
 
 
-def _special_case(
+def _decide_by_blame(
     job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, crashes: int
 ) -> Decision | None:
     """Return the decision for a failure that a plain retry would not fix."""

@@ -26,7 +26,7 @@ from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection, ScriptSave
 
-_INTEGRATE: Final = "With a Session or a save adapter in the script, zrun can save the training."
+_SESSION_ADVICE: Final = "With a Session or a save adapter in the script, zrun can save the training."
 _NOT_IN_STATE: Final = {
     "state-not-saved": "some attributes",
     "state-unsavable": "some objects",
@@ -164,7 +164,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.NEVER
     elif save is not None and save.is_export and save.lacks:
         obstacle = Obstacle.EXPORT
-        advice = _INTEGRATE if is_plain else ""
+        advice = _SESSION_ADVICE if is_plain else ""
     elif use is Use.REFUSED:
         obstacle = Obstacle.NOT_ACCEPTED
     elif save is not None:
@@ -175,7 +175,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         advice = "If the script can resume by itself, make its command do so."
     else:
         obstacle = Obstacle.NO_CHECKPOINT
-        advice = _INTEGRATE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
+        advice = _SESSION_ADVICE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
 
     path = save.path if save else ""
     return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
