@@ -18,8 +18,8 @@ from zrun.core.errors import UsageError
 
 _MODEL_KEYS: Final = {"model", "module", "net", "state_dict", "model_state", "model_state_dict"}
 _STEP_KEYS: Final = {"step", "steps", "global_step", "global_steps", "iter", "iter_num", "iteration"}
-_COMPONENT: Final = re.compile(r"(model|optimizer|scheduler|scaler)(:[^/#~.]+)?|extra:[^/#~.]+")
-_DEPTH: Final = 4
+_COMPONENT_NAME: Final = re.compile(r"(model|optimizer|scheduler|scaler)(:[^/#~.]+)?|extra:[^/#~.]+")
+_MAX_DEPTH: Final = 4
 ROOT: Final = "."
 """The key of the whole checkpoint, which may itself be a model's state dict."""
 
@@ -58,7 +58,7 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
     nodes = dict(_walk(source, ()))
     known_keys = ", ".join([key for key in nodes if key != ROOT][:20]) or "none"
     for name, key in mapping.items():
-        if not _COMPONENT.fullmatch(name):
+        if not _COMPONENT_NAME.fullmatch(name):
             hint = "use model, optimizer, scheduler, scaler, extra:NAME, or model:NAME for one of several"
             raise UsageError(f"--map: {name!r} is not a component of a Session", hint)
         if key not in nodes:
@@ -70,7 +70,7 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
             )
 
     # A key such as `model:critic` is a name already.
-    keys = {key: key for key in nodes if ":" in key and _COMPONENT.fullmatch(key) and key not in mapping.values()}
+    keys = {key: key for key in nodes if ":" in key and _COMPONENT_NAME.fullmatch(key) and key not in mapping.values()}
     keys |= mapping
     kinds = ["model"] if only_model else ["model", "optimizer", "scheduler", "scaler"]
     for kind in kinds:
@@ -111,7 +111,7 @@ def _overlaps(key: str, taken: Mapping[str, str]) -> bool:
 def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
     """Yield each key with its value, without entering a state dict of a known kind."""
     yield ".".join(path) or ROOT, value
-    if classify(value) is not None or len(path) >= _DEPTH:
+    if classify(value) is not None or len(path) >= _MAX_DEPTH:
         return
 
     if isinstance(value, (list, tuple)):

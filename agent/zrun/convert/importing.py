@@ -143,11 +143,11 @@ def _write(folder: Path, step: int, tensors: dict[str, torch.Tensor], values: di
     for number, group in enumerate(lazy.split_into_files(tensors)):
         file = f"part-{number}.safetensors"
         written = safetensors_file.write(folder / file, lazy.materialize(group), {"format": "pt", "step": str(step)})
-        files.append(ShardFile(file, written.bytes, written.digest, 0))
+        files.append(ShardFile(file, written.bytes, written.digest, rank=0))
         for name, tensor in group.items():
             span = written.spans[name]
             shape = list(tensor.shape)
-            chunk = Chunk(file, span.start, span.end, [0] * len(shape), shape, span.digest)
+            chunk = Chunk(file, span.start, span.end, offsets=[0] * len(shape), shape=shape, digest=span.digest)
             entries[name] = TensorEntry(dtype_name(tensor.dtype, name), shape, [chunk])
 
     manifest = Manifest(

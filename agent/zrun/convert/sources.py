@@ -15,7 +15,7 @@ from zrun.formats.checkpoint.safetensors import HeaderEntry
 from zrun.restart.models.byte_view import dtype_of, view_of
 from zrun.state.tensors.safetensors_file import read_header
 
-_WEIGHTS: Final = (
+_WEIGHT_FILES: Final = (
     "model.safetensors",
     "model.safetensors.index.json",
     "pytorch_model.bin",
@@ -37,12 +37,12 @@ def read(path: Path, *, only_model: bool) -> Any:
 
         return dcp.read(path)
 
-    weights = next((path / name for name in _WEIGHTS if (path / name).is_file()), None)
+    weights = next((path / name for name in _WEIGHT_FILES if (path / name).is_file()), None)
     if weights is None:
         if (path / MANIFEST).exists() or (path / CONTROL).exists():
             raise UsageError(f"{path} is already in zrun's format", "set checkpoint.resume to it")
         raise UsageError(
-            f"{path} has neither DCP's .metadata nor one of {', '.join(_WEIGHTS)}",
+            f"{path} has neither DCP's .metadata nor one of {', '.join(_WEIGHT_FILES)}",
             "pass the directory of one complete checkpoint, or a file",
         )
 

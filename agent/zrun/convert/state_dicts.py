@@ -30,7 +30,7 @@ from zrun.state.components.optimizer import PARTITION_BOUND
 from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
 
-_STAGE: Final = re.compile(r"(:\d+)?:stage-\d+-of-\d+$")
+_STAGE_SUFFIX: Final = re.compile(r"(:\d+)?:stage-\d+-of-\d+$")
 """The suffix of a pipeline stage's components, with the index of a virtual stage."""
 
 
@@ -50,7 +50,7 @@ class StateDicts:
         self._values = source.values
         self._overrides: list[dict[str, Any]] = list(source.manifest.values.get(RANKS, {}).values())
         """For each rank that differs from the others, the values in which it does."""
-        self._per_rank = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
+        self._per_rank_names = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
         """The names of the tensors that differ between ranks."""
         self.warnings: list[str] = []
         self.frozen_warnings: list[str] = []
@@ -67,7 +67,7 @@ class StateDicts:
         self.stages: dict[str, list[str]] = {}
         """The saved components that make up each whole model."""
         for component in self.models:
-            self.stages.setdefault(_STAGE.sub("", component), []).append(component)
+            self.stages.setdefault(_STAGE_SUFFIX.sub("", component), []).append(component)
 
     def info(self, component: str) -> dict[str, Any]:
         """Return a model's description, with its Transformers config, its shared modules and its wrapper's prefix."""
@@ -181,11 +181,13 @@ class StateDicts:
         return decode(self._values[component], self._source.whole)
 
     def _differs_between_ranks(self, component: str) -> bool:
-        return len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank)
+        return len(self._variants(component)) > 1 or any(
+            name.startswith(f"{component}/") for name in self._per_rank_names
+        )
 
     def _check_replicas(self, prefix: str) -> None:
         """Buffers such as running statistics may differ between ranks, but weights must not."""
-        differing = sorted(name for name in self._per_rank if name.startswith(prefix))
+        differing = sorted(name for name in self._per_rank_names if name.startswith(prefix))
         optimizers = [variant for component in self.optimizers for variant in self._variants(component)]
         trained = {name for optimizer in optimizers for group in optimizer["groups"] for name in group["names"]}
         for name in differing:

@@ -47,7 +47,7 @@ class BadLosses:
         """Serves any other training, and judges only this rank's loss."""
         self._monitor: LossMonitor | None = None
         """The monitor of the current training."""
-        self._steps = bad_steps_of(rank)
+        self._bad_steps = bad_steps_of(rank)
 
     def begin(self, world_size: int) -> None:
         """Start a training on `world_size` ranks, after `BadSteps.begin`. Collective."""
@@ -71,7 +71,7 @@ class BadLosses:
             self._monitor = self._local_monitor
         self._monitor.start_over()
 
-        obstacle = self._steps.obstacle
+        obstacle = self._bad_steps.obstacle
         if action == "skip" and obstacle is not None and rank.rank == 0:
             rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")
 
@@ -90,7 +90,7 @@ class BadLosses:
         """
         if not self.active or self._monitor is None or not framework_steps_of(self._rank).completes(step):
             return
-        if self._steps.skips():
+        if self._bad_steps.skips():
             return
         deliver_losses()
         try:
@@ -98,7 +98,7 @@ class BadLosses:
             self._monitor.check(self._training.step + 1)
         except BadLossError as error:
             self.has_failed = True
-            if self._steps.obstacle is None and self._rank.settings.on_bad_loss == "skip":
+            if self._bad_steps.obstacle is None and self._rank.settings.on_bad_loss == "skip":
                 # Name the step in the error's report, so that the coordinator can put it on the list to skip.
                 report.record_origin(self._rank, error)["batch"] = any_batch_at(self._training.step + 1)
             raise

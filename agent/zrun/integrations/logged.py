@@ -43,7 +43,7 @@ class LoggedValues:
         self._losses = Reports(self._deliver_loss)
         """Like `_logs`, a queue that calls its function once the device has computed the values."""
         self._hides_bad_loss = hides_bad_loss
-        self._sees_steps = False
+        self._has_step_losses = False
         """A step has returned a loss, so the logged values need no watching."""
 
     def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
@@ -83,7 +83,7 @@ class LoggedValues:
     def _add_loss(self, global_step: int, result: Any) -> None:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
         if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
-            self._sees_steps = True
+            self._has_step_losses = True
             self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach()})
             self._logs.flush(wait=False)
 
@@ -101,7 +101,7 @@ class LoggedValues:
 
     def _deliver_log(self, step: int, values: dict[str, Any]) -> None:
         self._recorder.record(step, values)
-        if not self._sees_steps:
+        if not self._has_step_losses:
             self._recorder.watch(step, values)
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:

@@ -19,7 +19,7 @@ from zrun.restart.saves.save_requests import SaveRequests
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.watch.rank.context import RankContext, current_rank
 
-_TRACKER: Final = "latest_checkpointed_iteration.txt"
+_TRACKER_FILE: Final = "latest_checkpointed_iteration.txt"
 _redirected: dict[str, str] = {}
 """During an extra save: the hidden folder that stands for `--save`."""
 
@@ -48,7 +48,7 @@ class MegatronSaves(StagedSaves):
         self._decide: Callable[..., bool] | None = None
         """Megatron's `checkpoint_and_decide_exit`, to be called with this step's `_arguments`."""
         self._arguments: dict[str, Any] = {}
-        self._exits = False
+        self._should_exit = False
         """Megatron's own decision in this step was to exit."""
 
     def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
@@ -62,7 +62,7 @@ class MegatronSaves(StagedSaves):
             if stop.code:
                 raise
             return True
-        return self._exits
+        return self._should_exit
 
     def saved(self, arguments: dict[str, Any]) -> None:
         """Note a call of `save_checkpoint_and_time`."""
@@ -75,7 +75,7 @@ class MegatronSaves(StagedSaves):
         if force:
             self._force()
         elif self._decide is not None:
-            self._exits = self._decide(**self._arguments)
+            self._should_exit = self._decide(**self._arguments)
         return _folder_of(self._args.save, step) if self._saved_step == step else None
 
     def _force(self) -> None:
@@ -115,13 +115,13 @@ class MegatronSaves(StagedSaves):
         """Record the iteration that the tracker file would name without zrun's saves."""
         root = self._args.save
         try:
-            newest = int(Path(root, _TRACKER).read_text())
+            newest = int(Path(root, _TRACKER_FILE).read_text())
         except (OSError, ValueError):  # there is no tracker file, or it holds the word "release"
             newest = 0
         return {"regular": _regular_iteration(root, newest)}
 
     def make_newest(self, step: int) -> None:
-        write_bytes(Path(self._args.save, _TRACKER), str(step).encode(), mode=0o666)
+        write_bytes(Path(self._args.save, _TRACKER_FILE), str(step).encode(), mode=0o666)
 
     def is_writing(self) -> bool:
         return not self._is_idle()

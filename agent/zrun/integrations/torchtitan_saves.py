@@ -30,13 +30,13 @@ class TitanSaves(StagedSaves):
         self.enabled = bool(self._manager) and not self._manager.load_only
         self._folder = self._manager.folder if self.enabled else ""
         self.requests = SaveRequests(self, engine.num_completed_steps, trainer.config.training.steps)
-        self._decide: Callable[[], bool]
+        self._save_if_due: Callable[[], bool]
         """This step's call of torchtitan's function, which saves if that is due and returns whether it has."""
-        self._saved = False
+        self._has_saved = False
 
     def after_step(self, step: int, decide: Callable[[], bool]) -> bool:
         """Return whether torchtitan has saved."""
-        self._decide = decide
+        self._save_if_due = decide
         try:
             self.requests.step_done(step)
         except SystemExit as stop:
@@ -44,14 +44,14 @@ class TitanSaves(StagedSaves):
             if not stop.code:
                 self._trainer.close()  # its main function does that only for an Exception
             raise
-        return self._saved
+        return self._has_saved
 
     def save(self, step: int, *, force: bool) -> str | None:
         if force:
             self._force(self._folder)
         else:
-            self._saved = self._decide()
-        return f"{self._folder}/step-{step}" if self._saved else None
+            self._has_saved = self._save_if_due()
+        return f"{self._folder}/step-{step}" if self._has_saved else None
 
     def place(self, step: int) -> Path | None:
         return None if is_remote(self._folder) else Path(self._folder, f"step-{step}")
@@ -66,7 +66,7 @@ class TitanSaves(StagedSaves):
         usual_settings = {name: getattr(self._manager, name) for name in forced_settings}
         vars(self._manager).update(forced_settings)
         try:
-            self._saved = self._decide()
+            self._has_saved = self._save_if_due()
         finally:
             vars(self._manager).update(usual_settings)
 

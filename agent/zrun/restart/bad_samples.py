@@ -91,12 +91,8 @@ class BadSamples:
                 continue
             if good_positions:
                 # Prefer the nearest good sample before the bad one: it had been read when the bad one raised.
-                new_numbers[position] = numbers[
-                    max(
-                        (good_position for good_position in good_positions if good_position < position),
-                        default=good_positions[-1],
-                    )
-                ]
+                earlier_positions = [good_position for good_position in good_positions if good_position < position]
+                new_numbers[position] = numbers[max(earlier_positions, default=good_positions[-1])]
             else:
                 new_numbers[position] = _choose_spare(dataset, numbers[position], sample, bad)
             evidence.substitutes.add(new_numbers[position])

@@ -23,7 +23,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _DIGEST_BYTES = hashlib.sha256().digest_size
-_RECORDED = "_new_cache_artifacts"
+_ENTRIES_ATTRIBUTE = "_new_cache_artifacts"
 """The attribute of torch's CacheArtifactManager with the entries that it has recorded for the next bundle."""
 
 
@@ -104,11 +104,11 @@ def _serialize() -> tuple[bytes, Any] | None:
     """
     from torch.compiler._cache import CacheArtifactManager
 
-    recorded = copy(getattr(CacheArtifactManager, _RECORDED, None))
+    recorded = copy(getattr(CacheArtifactManager, _ENTRIES_ATTRIBUTE, None))
     if recorded is None:
         return None
     with CacheArtifactManager.with_fresh_cache():
-        setattr(CacheArtifactManager, _RECORDED, recorded)
+        setattr(CacheArtifactManager, _ENTRIES_ATTRIBUTE, recorded)
         return torch.compiler.save_cache_artifacts()
 
 

@@ -22,7 +22,7 @@ from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
-_LOOK_BACK: Final = 100
+_MAX_RECENT_LOSSES: Final = 100
 _MIN_LOSSES: Final = 20
 """The number of losses required before spikes are detected."""
 _NAN_WEIGHTS: Final = "finite, but the update has made weights nan"
@@ -51,8 +51,8 @@ class LossMonitor:
         # A `lasting` connection among the ranks stays open after a failure of zrun's saving.
         self._consensus = Consensus(rank, world_size, lasting=True)
         self._advice = advice or "call run.report(loss=…) in each step"
-        self._factor = context.settings.bad_loss_factor
-        self._recent_losses: deque[float] = deque(maxlen=_LOOK_BACK)
+        self._spike_factor = context.settings.bad_loss_factor
+        self._recent_losses: deque[float] = deque(maxlen=_MAX_RECENT_LOSSES)
         """The losses of the latest healthy steps."""
         self._loss: float | None = None
         """The loss of the current step, if one was reported."""
@@ -124,12 +124,12 @@ class LossMonitor:
             return None
         if not math.isfinite(self._loss):
             return str(self._loss)
-        if self._factor is None or len(self._recent_losses) < _MIN_LOSSES:
+        if self._spike_factor is None or len(self._recent_losses) < _MIN_LOSSES:
             return None
         usual_loss = median(map(abs, self._recent_losses))
-        if abs(self._loss) <= self._factor * usual_loss:
+        if abs(self._loss) <= self._spike_factor * usual_loss:
             return None
-        return f"{self._loss:.6g}, more than {self._factor:g} times the usual {usual_loss:.6g}"
+        return f"{self._loss:.6g}, more than {self._spike_factor:g} times the usual {usual_loss:.6g}"
 
 
 def _find_origins(problems: Mapping[int, str]) -> Mapping[int, str]:

@@ -25,7 +25,7 @@ from zrun.core.strings.formatting import format_list
 
 _BASE_FOLDER: Final = "base_model"
 _WRAPPER_PREFIX: Final = "base_model.model."
-_DEFAULT: Final = "default"
+_DEFAULT_ADAPTER: Final = "default"
 _HINT: Final = "use --format torch, and load that into the model as the script builds it"
 
 
@@ -162,7 +162,7 @@ def _is_gone(source: str) -> bool:
 
 
 def _folder_of(name: str, adapter_count: int) -> PurePath:
-    if name == _DEFAULT or adapter_count == 1:
+    if name == _DEFAULT_ADAPTER or adapter_count == 1:
         return PurePath()
     if "/" in name or name in {"", "..", _BASE_FOLDER}:
         raise CheckpointError(f"the adapter {name!r} cannot have a folder of its name", _HINT)

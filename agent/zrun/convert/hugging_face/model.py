@@ -33,7 +33,7 @@ def add_model(files: Files, folder: PurePath, state: dict[str, torch.Tensor], de
         files.add_weights(folder, state)
         return
 
-    state = _match(state, model)
+    state = _select_saved_weights(state, model)
     try:
         state = to_file_layout(state, model, description.get("conversions"))
     except Exception as error:  # from_pretrained also loads the model's own keys
@@ -67,7 +67,7 @@ def build_empty_model(config: dict[str, Any]) -> Any:
         return model_class(model_class.config_class.from_dict(json.loads(json.dumps(config))))
 
 
-def _match(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:
+def _select_saved_weights(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:
     """Return `state` without the tensors that loading ties or recomputes. Raises CheckpointError unless it fits."""
     refuse_misfits(find_misfits(state, model.state_dict(keep_vars=True)), type(model).__name__)
 

@@ -33,7 +33,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.steps.framework import FrameworkSteps, framework_steps_of
 from zrun.worker.startup import seeds
 
-_NAME: Final = re.compile(r"step-(\d{6,})")
+_FOLDER_NAME: Final = re.compile(r"step-(\d{6,})")
 _START_OVER_HINT: Final = "start over with --fresh, or use another folder"
 
 
@@ -74,7 +74,7 @@ class Resumable:
         self.step = 0
         """Optimizer steps done, over all attempts."""
         self.epoch = 0
-        self._batch = 0
+        self._batches_done = 0
         """Batches of this epoch that are done, on each rank."""
 
         self._accelerator = accelerator
@@ -88,7 +88,7 @@ class Resumable:
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
         self._save_requested = False
         self._at_step_start = True
-        self._entered = False
+        self._has_begun = False
 
     def save(self) -> None:
         """Request a checkpoint at the end of the current optimizer step. Call it on every rank, at the same step."""
@@ -111,13 +111,13 @@ class Resumable:
             SystemExit: With code 0, after the save for a requested stop.
 
         """
-        if self._entered:
+        if self._has_begun:
             raise UsageError("batches() can be called only once")
         if epochs is None and total is None:
             raise UsageError("batches() requires epochs or total")
         if getattr(loader, "use_stateful_dataloader", False):
             raise UsageError("Resumable does not support a stateful DataLoader", "prepare a plain DataLoader")
-        self._entered = True
+        self._has_begun = True
         self._restore(loader, total)
         try:
             while (epochs is None or self.epoch < epochs) and (total is None or self.step < total):
@@ -136,25 +136,27 @@ class Resumable:
         self._exact.begin_epoch(self.epoch, loader)
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(self.epoch)
-        remaining_batches = self._accelerator.skip_first_batches(loader, self._batch) if self._batch else loader
+        remaining_batches = loader
+        if self._batches_done:
+            remaining_batches = self._accelerator.skip_first_batches(loader, self._batches_done)
         for batch in remaining_batches:
             self._begin_batch()
             yield batch
-            self._batch += 1
+            self._batches_done += 1
             # Accelerate sets this for the last micro-batch of an accumulation, with which the optimizer steps.
             if self._accelerator.sync_gradients:
                 self._end_step(loader, total)
             if total is not None and self.step >= total:
                 return
         self.epoch += 1
-        self._batch = 0
+        self._batches_done = 0
 
     def _begin_batch(self) -> None:
         if self._at_step_start:
             self._at_step_start = False
             self._track(lambda steps: steps.on_step_begin(self.step + 1))
         # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
-        self._exact.seed_step((self.epoch << 32) + self._batch + 1)
+        self._exact.seed_step((self.epoch << 32) + self._batches_done + 1)
 
     def _end_step(self, loader: Any, total: int | None) -> None:
         self.step += 1
@@ -171,7 +173,7 @@ class Resumable:
 
     # Saves
 
-    def _writer(self) -> bool:
+    def _is_writer(self) -> bool:
         """Return whether this rank manages the checkpoint's folder."""
         accelerator = self._accelerator
         per_node = getattr(accelerator.project_configuration, "save_on_each_node", False)
@@ -181,15 +183,15 @@ class Resumable:
         started_at = time.monotonic()
         exact = self._exact
         folder = self._folder / f"step-{self.step:06d}"
-        if self._writer() and folder.exists():
+        if self._is_writer() and folder.exists():
             # This step has been saved before. Rename that folder to `unusable-...`, so that the two saves do not mix.
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
 
-        is_epoch_done = self._batch >= (length_of(loader) or math.inf)
-        position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batch]
-        exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
+        is_epoch_done = self._batches_done >= (length_of(loader) or math.inf)
+        position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batches_done]
+        exact.saved(folder, self.step, position, writer=self._is_writer(), started_at=started_at)
         try:
             self._prune()
         except OSError as error:
@@ -197,11 +199,11 @@ class Resumable:
 
     def _prune(self) -> None:
         """Delete this job's checksummed checkpoints, except for the newest `keep` and those with added files."""
-        if not self._writer():
+        if not self._is_writer():
             return
         job = env.get(env.JOB) or "local"
         own_checkpoints = [
-            checkpoint for checkpoint in list_steps(self._folder, _NAME) if _job_of(checkpoint.path) == job
+            checkpoint for checkpoint in list_steps(self._folder, _FOLDER_NAME) if _job_of(checkpoint.path) == job
         ]
         for checkpoint in own_checkpoints[self._keep :]:
             path = checkpoint.path
@@ -223,7 +225,7 @@ class Resumable:
         if chosen.path is not None and chosen.seal is not None:
             accelerator.load_state(str(chosen.path))
             self.step = chosen.step
-            self.epoch, self._batch = chosen.seal.facts["ranks"][0]
+            self.epoch, self._batches_done = chosen.seal.facts["ranks"][0]
 
         exact.take_seed(chosen, torch.initial_seed())
         # Restore what `load_state` omits: DDP's buckets, and then the modules' flags and non-persistent buffers.
@@ -249,12 +251,12 @@ class Resumable:
         if settings.resume == "never":
             return Selection(None)
 
-        candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _NAME))
+        candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _FOLDER_NAME))
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
         # `choose` takes only this job's checkpoints from its first list, and any job's from the second. Without zrun
         # there is no job, so any checkpoint in the folder will do. A `reader` verifies every byte, not only the sizes.
-        chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
+        chosen = exact.choose(source, None if job else source, _describe_missing_seal, reader=self._is_writer())
 
         if chosen.path is None and job and not settings.fresh:
             other_jobs = exact.consensus.broadcast_from_rank_zero(
@@ -269,7 +271,7 @@ class Resumable:
         return chosen
 
 
-def _unsealed(_: Path) -> str | None:
+def _describe_missing_seal(_: Path) -> str | None:
     return "it has no checksum file, so the save was interrupted"
 
 

@@ -28,7 +28,7 @@ from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.worker.startup import seeds
 
 _FEATURE: Final = "trainer-callback"
-_LOGGED: Final = ("_tr_loss", "_globalstep_last_logged")
+_RUNNING_LOSS_FIELDS: Final = ("_tr_loss", "_globalstep_last_logged")
 """Trainer's attributes for the loss since its last log line, and for the step of that line."""
 _HINT: Final = "choose one with resume_from_checkpoint=PATH, or move them away to start over"
 
@@ -66,7 +66,7 @@ class ZrunCallback(train_call.ResumingCallback):
         self._chosen = Selection(None)
         self._superseded = False
         """zrun's own state is restored in the place of the chosen checkpoint."""
-        self._save_began = 0.0
+        self._save_started_at = 0.0
         self._owes_save = False
         """A request has come, and Trainer has not saved since."""
 
@@ -133,7 +133,7 @@ class ZrunCallback(train_call.ResumingCallback):
         return exact.choose(job_checkpoints, requested, find_defect, reader=args.should_save)
 
     def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-        self._save_began = time.monotonic()
+        self._save_started_at = time.monotonic()
         original(*args, **kwargs)
 
     def _serve_request(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -219,11 +219,11 @@ class ZrunCallback(train_call.ResumingCallback):
         if self._has_running_loss():
             running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
         writes_seal = args.should_save and not getattr(args, "save_only_model", False)
-        self._exact.saved(folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_began)
+        self._exact.saved(folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_started_at)
 
     def _has_running_loss(self) -> bool:
         """Return whether the trainer exposes its running loss. transformers 4 keeps it in a local variable."""
-        return all(hasattr(self._trainer, name) for name in _LOGGED)
+        return all(hasattr(self._trainer, name) for name in _RUNNING_LOSS_FIELDS)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is not None:

@@ -18,7 +18,7 @@ ADAPTER: Final = "adapter_model.safetensors"
 _UNFINISHED: Final = "checkpoint-is-incomplete.txt"
 """Trainer leaves this file in an unfinished save that SIGTERM triggered."""
 # The names under which each part may be saved. DeepSpeed keeps all three parts in its folder `global_stepN`.
-_MODELS: Final = (
+_MODEL_FILES: Final = (
     "model.safetensors",
     "model.safetensors.index.json",
     "pytorch_model.bin",
@@ -29,8 +29,8 @@ _MODELS: Final = (
     "pytorch_model_fsdp_0",
     "global_step*",
 )
-_OPTIMIZERS: Final = ("optimizer.pt", "optimizer.bin", "optimizer_*", "global_step*")
-_SCHEDULERS: Final = ("scheduler.pt", "global_step*")
+_OPTIMIZER_FILES: Final = ("optimizer.pt", "optimizer.bin", "optimizer_*", "global_step*")
+_SCHEDULER_FILES: Final = ("scheduler.pt", "global_step*")
 
 
 def list_checkpoints(output: Path) -> list[Candidate]:
@@ -49,7 +49,7 @@ def to_candidate(folder: Path) -> Candidate:
 
 
 def has_only_adapter(folder: Path) -> bool:
-    return [name for name in _MODELS if (folder / name).exists()] == [ADAPTER]
+    return [name for name in _MODEL_FILES if (folder / name).exists()] == [ADAPTER]
 
 
 def find_defect(folder: Path, world_size: int) -> str | None:
@@ -60,18 +60,18 @@ def find_defect(folder: Path, world_size: int) -> str | None:
 
     rng_files = ["rng_state.pth"] if world_size == 1 else [f"rng_state_{rank}.pth" for rank in range(world_size)]
     # The checkpoint needs one file of each group.
-    required = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in rng_files)]
+    required = [(STATE,), _MODEL_FILES, _OPTIMIZER_FILES, _SCHEDULER_FILES, *((name,) for name in rng_files)]
     for names in required:
         if not any(fnmatch.filter(present_names, name) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
     files = filter(Path.is_file, sorted(folder.rglob("*")))
-    return next(filter(None, map(_unreadable, files)), None)
+    return next(filter(None, map(_find_file_defect, files)), None)
 
 
-def _unreadable(file: Path) -> str | None:
+def _find_file_defect(file: Path) -> str | None:
     match file.suffix:
         case ".json":
-            return _bad_json(file)
+            return _find_json_defect(file)
         case ".safetensors":
             return None if is_complete_safetensors(file) else f"{file.name} is truncated"
         case ".pt" | ".pth" | ".bin":
@@ -80,7 +80,7 @@ def _unreadable(file: Path) -> str | None:
             return None
 
 
-def _bad_json(file: Path) -> str | None:
+def _find_json_defect(file: Path) -> str | None:
     """Return the defect of a JSON file, or None. An index of weights also needs all the files that it names."""
     try:
         value = json.loads(file.read_text())

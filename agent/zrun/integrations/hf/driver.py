@@ -118,9 +118,9 @@ class ManagedLoop:
         self._has_callback = has_callback
         self._module = patches.module
         self._state = loop_state.LoopState(trainer)
-        self._reader = EpochReader(managed.guard, None)
+        self._reader = EpochReader(managed.guard, loader=None)
         self._attribute_state: AttributeState | None = None
-        self._loaded = LoadedAttributes()
+        self._loaded_attributes = LoadedAttributes()
 
         # How the training is loaded
         self._saved: Saved | None = None
@@ -144,7 +144,7 @@ class ManagedLoop:
         """The current epoch, or the one before the first that this call runs."""
         self._batches_to_skip = 0
         """How many batches of the first epoch Trainer skips by itself."""
-        self._plan = Plan(0, 0, 0)
+        self._plan = Plan(epochs=0, steps_per_epoch=0, max_steps=0)
         self._resuming = False
         """The next read must first return to the saved batch."""
         self._kept_position: dict[str, Any] | None = None
@@ -181,9 +181,9 @@ class ManagedLoop:
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
-            self._load_patches.around(f"Trainer.{name}", _nothing, on=self.trainer)
+            self._load_patches.around(f"Trainer.{name}", _do_nothing, on=self.trainer)
         for namespace in _namespaces_with("deepspeed_load_checkpoint", self.trainer):
-            self._load_patches.around("deepspeed_load_checkpoint", _nothing, on=namespace)
+            self._load_patches.around("deepspeed_load_checkpoint", _do_nothing, on=namespace)
         self._seek_patches.around("Trainer._load_rng_state", self._skip_generators, on=self.trainer)
         return str(self._stub)
 
@@ -193,7 +193,7 @@ class ManagedLoop:
         lacks_checkpoint = bool(arguments) and arguments[0] is None  # transformers 4 also calls them without one
         if not self.managed.active or lacks_checkpoint:
             return original(*args, **kwargs)
-        with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
+        with self._loaded_attributes.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)
 
     def plan(self, plan: Plan, loader: Any) -> bool:
@@ -220,7 +220,7 @@ class ManagedLoop:
         # the saved step, less the `shift` by which earlier changes of the global batch have moved it.
         if self.resize.stub_step is not None:
             self._stub_step = self.resize.stub_step
-        elif self._same_batches(saved):  # a state of an earlier release
+        elif self._position_applies(saved):  # a state of an earlier release
             self._stub_step = steps
         else:
             self._stub_step = saved.step - self._resizer.position.shift
@@ -241,7 +241,7 @@ class ManagedLoop:
         length = 0 if per_epoch == args.max_steps else per_epoch  # a stream has no length
         return [args.world_size, args.train_batch_size, args.gradient_accumulation_steps, length]
 
-    def _same_batches(self, saved: Saved) -> bool:
+    def _position_applies(self, saved: Saved) -> bool:
         """Return whether the saved position applies to the present batches."""
         return self.resize.stub_step is not None or bool(saved.position["batching"] == self._batching())
 
@@ -333,7 +333,7 @@ class ManagedLoop:
             self.trainer.args.eval_on_start = False
 
     def _collect(self) -> TrainingParts:
-        parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded)
+        parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded_attributes)
         self._attribute_state = parts.attribute_state
         return parts
 
@@ -353,14 +353,14 @@ class ManagedLoop:
         self._reader.prepare(self._epoch + 1)
 
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
-        if self._same_batches(saved) and self._batches_to_skip >= batches > 0:
+        if self._position_applies(saved) and self._batches_to_skip >= batches > 0:
             self._take_over_skipping()
             return
 
         # Leave the skipping to Trainer. With nothing to skip, a loop like Trainer's still loads its generators.
         self._awaited_function = None if self._batches_to_skip else "_load_rng_state"
         self._reader.forget()
-        if rank.rank == 0 and not self._same_batches(saved):
+        if rank.rank == 0 and not self._position_applies(saved):
             rank.warn(
                 "the number of ranks, the batch size or the length of the data has changed: Trainer decides which "
                 "samples come next, and losses will differ from an uninterrupted run"
@@ -584,7 +584,7 @@ class ManagedLoop:
         self.managed.close()
 
 
-def _nothing(*_: Any, **__: Any) -> None:
+def _do_nothing(*_: Any, **__: Any) -> None:
     pass
 
 

@@ -77,7 +77,9 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
 
     It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
     """
-    trainer_attributes = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
+    trainer_attributes = Attributes(
+        lambda: {"trainer": trainer}, known=[trainer.model], load_hooks=(*LOADERS, "_load_rng_state")
+    )
     # These are the attributes of the script's own subclass that none of its methods for loading sets.
     unrestored_names = trainer_attributes.names(trainer).script - trainer_attributes.loaded
 
@@ -99,14 +101,16 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
             models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
         trained = set(map(id, trainer.model.parameters()))
         for name, model in models.items():
-            fingerprints[name] = _sample(parameter for parameter in model.parameters() if id(parameter) not in trained)
+            fingerprints[name] = _sampled_checksum(
+                parameter for parameter in model.parameters() if id(parameter) not in trained
+            )
         return fingerprints
 
     initial = sample()
     return lambda: [name for name, digest in sample().items() if digest != initial.get(name)]
 
 
-def _sample(parameters: Iterable[Any]) -> int:
+def _sampled_checksum(parameters: Iterable[Any]) -> int:
     """Return a checksum of a few values from this rank's part of each parameter."""
     # A DTensor has this rank's part in `to_local()`, and a parameter of DeepSpeed's ZeRO-3 in `ds_tensor`.
     shards = (
@@ -134,7 +138,9 @@ def find_attributes(trainer: Any) -> Attributes:
     # LoopState saves these, even if a subclass uses them.
     excluded_paths = {f"trainer.{name}" for name in _COUNTERS}
     excluded_paths |= {f"trainer.state.{field.name}" for field in dataclasses.fields(trainer.state)}
-    return Attributes(owners, excluded_objects, (*LOADERS, "_load_rng_state"), excluded_paths)
+    return Attributes(
+        owners, known=excluded_objects, load_hooks=(*LOADERS, "_load_rng_state"), known_paths=excluded_paths
+    )
 
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> TrainingParts:
@@ -178,11 +184,11 @@ class LoopState:
         self._total_loss: float | None = None
         """The loss up to the last log line."""
         self._history = log_history.HistoryEncoder()
-        self._arguments: dict[str, dict[str, Any]] = {}
+        self._initial_arguments: dict[str, dict[str, Any]] = {}
         """What the script has given to each callback that exports its state."""
         for name, export in self._exporters().items():
             with suppress(Exception):  # it may have no state before the training
-                self._arguments[name] = _arguments_in(export())
+                self._initial_arguments[name] = _arguments_in(export())
 
     def follow_loss(self, loss: torch.Tensor) -> None:
         """Remember Trainer's running loss, and add the restored one to it once.
@@ -224,7 +230,7 @@ class LoopState:
         """Leave out a callback's arguments that have not changed, so that the user can edit them before a resume."""
         if not isinstance(exported, dict):
             return exported
-        initial_arguments = self._arguments.get(name, {})
+        initial_arguments = self._initial_arguments.get(name, {})
         changed = {
             key: value
             for key, value in _arguments_in(exported).items()
@@ -250,7 +256,7 @@ class LoopState:
         vars(trainer.state).update(state)
         vars(trainer).update(saved["counters"])
         for name in values["callbacks"].keys() & callbacks.keys() & self._exporters().keys():
-            _import(callbacks[name], values["callbacks"][name])
+            _load_exported(callbacks[name], values["callbacks"][name])
 
     def restore_loss(self) -> None:
         """Call once the restore has succeeded."""
@@ -265,7 +271,7 @@ class LoopState:
         }
 
 
-def _import(callback: Any, exported: Any) -> None:
+def _load_exported(callback: Any, exported: Any) -> None:
     """Load an exported state into the existing callback.
 
     Trainer would build a new callback from `args`. The script may still refer to this one.

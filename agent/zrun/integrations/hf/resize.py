@@ -38,7 +38,7 @@ class TrainerResize:
         self.stub_step: int | None = None
         """None if no position was saved, or if the data's length has changed without a resize."""
         self._trainer = trainer
-        self._loading = loading
+        self._load_patches = loading
         """Takes the hooks that last only while Trainer loads its checkpoint."""
         self._from_checkpoint = False
         self._has_stub = False
@@ -50,8 +50,8 @@ class TrainerResize:
             return
         self._from_checkpoint = True
         self.resizer.load(record, record["step"])
-        self._loading.around("Trainer._load_callback_state", self._insert_stub, on=self._trainer)
-        self._loading.around("Trainer._load_optimizer_and_scheduler", self._load_scheduler, on=self._trainer)
+        self._load_patches.around("Trainer._load_callback_state", self._insert_stub, on=self._trainer)
+        self._load_patches.around("Trainer._load_optimizer_and_scheduler", self._load_scheduler, on=self._trainer)
 
     def plan(self, plan: Plan, loader: Any) -> None:
         """Compute the position in the present batches, and the `stub_step` that stands for it."""

@@ -19,7 +19,7 @@ from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import current_rank
 
-_ARGUMENTS: Final = "training_args.bin"
+_ARGUMENTS_FILE: Final = "training_args.bin"
 
 
 class TrainerSaves(StagedSaves):
@@ -42,8 +42,8 @@ class TrainerSaves(StagedSaves):
         with _set_for_now(args, "output_dir", str(path.parent)), _set_for_now(args, "push_to_hub", value=False):
             trainer._save_checkpoint(trainer.model_wrapped, trial=None)  # noqa: SLF001 - it has no public name
         # Trainer has stored the changed arguments, so replace them with the real ones.
-        if args.should_save and (path / _ARGUMENTS).exists():
-            torch.save(args, path / _ARGUMENTS)
+        if args.should_save and (path / _ARGUMENTS_FILE).exists():
+            torch.save(args, path / _ARGUMENTS_FILE)
 
     def published(self) -> None:
         """Call the callbacks' `on_save`, now that the folder has its final name."""

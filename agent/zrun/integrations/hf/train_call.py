@@ -70,10 +70,10 @@ class TrainCall:
         self.loop: ManagedLoop | None = None
         """Set if zrun saves its own state of this training."""
         self._requested = os.fspath(requested) if isinstance(requested, os.PathLike) else requested
-        self._engine = engine
+        self._create_loop = engine
         self._resume: Any = None
         """The `resume_from_checkpoint` that Trainer has got, unless zrun restores its own state."""
-        self._epochs: int | None = None
+        self._real_epochs: int | None = None
         """The real number of epochs, if `plan` or a restore leaves another in Trainer's state."""
         self._restores_state = False
         # If zrun has renamed the output folder for the set-up, wait for all ranks: FrameworkCheckpoints moves it back.
@@ -117,8 +117,8 @@ class TrainCall:
         is_searching = getattr(trainer, "hp_search_backend", None) is not None
         source = ResumeSource()
         if is_on("trainer-resume") and self._requested is not False and not is_searching:
-            if self._engine is not None:
-                self.loop = self._engine(trainer, self._checkpoints, has_callback=callback is not None)
+            if self._create_loop is not None:
+                self.loop = self._create_loop(trainer, self._checkpoints, has_callback=callback is not None)
             if self.loop is not None:
                 stack.callback(self.loop.close)
             source = choose_source(
@@ -200,14 +200,14 @@ class TrainCall:
                 is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
 
         if is_finished or self._restores_state:
-            self._epochs = plan.epochs
+            self._real_epochs = plan.epochs
         # The first of Trainer's values is the number of epochs.
         return (0 if is_finished else plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
         """Check the loaded weights. Call before the callbacks' `on_train_begin`, which must see them repaired."""
-        if self._epochs is not None:
-            self.trainer.state.num_train_epochs = self._epochs
+        if self._real_epochs is not None:
+            self.trainer.state.num_train_epochs = self._real_epochs
         verifier_of(current_rank()).use_model(self.trainer.model_wrapped)
 
     def track_models(self) -> None:
@@ -234,7 +234,7 @@ def _format(world_size: int) -> Format:
         checkpoints.to_candidate,
         functools.partial(checkpoints.find_defect, world_size=world_size),
         # For a world size of 0, `find_defect` requires no rank's RNG file.
-        is_usable=lambda folder: checkpoints.find_defect(folder, 0) is None,
+        is_usable=lambda folder: checkpoints.find_defect(folder, world_size=0) is None,
         last_file=checkpoints.STATE,
     )
 

@@ -34,7 +34,7 @@ class Fit:
 
         _resume                      chooses the checkpoint to load, or none if zrun restores its own state
         _set_up_data                 returns the loaders to the checkpoint's batch
-        train_begins, _track_model   restore and follow the state that Lightning's checkpoints omit
+        train_begins, _on_run_start  restore and follow the state that Lightning's checkpoints omit
         _begin_epoch, batch_begins   seed the epoch and the batch
         batch_ends                   serves a request to save or stop
         _save                        seals each checkpoint
@@ -47,14 +47,14 @@ class Fit:
         self._chosen = Selection(None)
         self._call = fit_call.fit_of(trainer)
         self._tracking = False
-        self._steps_done = 0
+        self._step_before_batch = 0
         self._patches = patches
         self._call.has_callback = True
 
         patches.around("Trainer.save_checkpoint", self._save, on=trainer)
         patches.around("_CheckpointConnector.resume_start", self._resume, on=trainer._checkpoint_connector)  # noqa: SLF001
         patches.around("_FitLoop.setup_data", self._set_up_data, on=trainer.fit_loop)
-        patches.around("_FitLoop.on_run_start", self._track_model, on=trainer.fit_loop)
+        patches.around("_FitLoop.on_run_start", self._on_run_start, on=trainer.fit_loop)
         patches.around("_TrainingEpochLoop.on_run_start", self._begin_epoch, on=trainer.fit_loop.epoch_loop)
 
     def end(self) -> None:
@@ -159,7 +159,7 @@ class Fit:
         if not self._call.own_state:
             exact.note(self._chosen, trainer.global_step, None)
 
-    def _track_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _on_run_start(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Start tracking the model after all `on_train_start` hooks, which may freeze modules."""
         result = original(*args, **kwargs)
         self._track_models()
@@ -171,13 +171,13 @@ class Fit:
             self.exact.track_models(self._chosen, lambda: [fit_call.model_changes(self.trainer)])
 
     def batch_begins(self, index: int) -> None:
-        self._steps_done = self.trainer.global_step
+        self._step_before_batch = self.trainer.global_step
         # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
         self.exact.seed_step((self._epoch() << 32) + index + 1)
 
     def batch_ends(self) -> None:
         trainer = self.trainer
-        if trainer.global_step in {self._steps_done, trainer.max_steps}:
+        if trainer.global_step in {self._step_before_batch, trainer.max_steps}:
             return  # gradient accumulation, or the last step, which needs no stop
         if self.exact.is_requested():
             self.exact.save_for_request(SealedSaves(trainer), trainer.global_step)

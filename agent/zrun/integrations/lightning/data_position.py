@@ -52,8 +52,8 @@ class DataPosition:
         self._guard = managed.guard
         # Install the hooks on loader workers now: the sanity check may start some before the training's loader exists.
         get_follower()
-        self._others = OtherLoaders(self._validation_loaders)
-        self._reader = EpochReader(self._guard, None)
+        self._other_loaders = OtherLoaders(self._validation_loaders)
+        self._reader = EpochReader(self._guard, loader=None)
         self._at_first_read: dict[str, Any] | None = None
         """The generators' states at the epoch's first read.
 
@@ -102,7 +102,7 @@ class DataPosition:
         cursor.end_pass()
         if list(map(id, cursor.loaders)) != list(map(id, loaders)):
             cursor = Cursor(loaders, self._guard.wrap(self._managed.gather))
-        return EpochReader(self._guard, source, self._others, cursor)
+        return EpochReader(self._guard, source, self._other_loaders, cursor)
 
     def end_pass(self) -> None:
         """Let the streams begin their next pass as if no seek had been made."""
@@ -258,7 +258,7 @@ class DataPosition:
     def _return_to_batch(self, batches: int) -> None:
         self._reader.seek()
         if self._is_indexed() and batches > _ALWAYS_REREAD:
-            self._reader.replay(self._skipping_batches(), by_index=True)
+            self._reader.replay(self._lazy_batches(), by_index=True)
         else:
             # With `may_give_up`, the reader stops rereading once it sees that the stream has another order now.
             self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
@@ -287,7 +287,7 @@ class DataPosition:
         is_plain = type(first) is DataLoader or (has_plain_iter and self._reader.knows_workers)
         return not others and is_plain and not isinstance(first.dataset, IterableDataset)
 
-    def _skipping_batches(self) -> Iterator[Any]:
+    def _lazy_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
         yield from self._batches()
 

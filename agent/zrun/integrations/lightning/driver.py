@@ -159,9 +159,9 @@ class ManagedLoop:
         self._resize = FitResize(trainer, self.data)
         self._files = files
         files.locate = self._resize.record
-        self._hooks: HookState
+        self._hook_state: HookState
         """It is set once the saving has started."""
-        self._loaded = LoadedAttributes()
+        self._loaded_attributes = LoadedAttributes()
 
         self._saved: Saved | None = None
         """Set only during a resume from zrun's state: the position to return to, until the loop is back there."""
@@ -169,7 +169,7 @@ class ManagedLoop:
         """Lightning has begun the real training, as opposed to a tuner's trials."""
         self._started = False
         """`restore` has run."""
-        self._framework_saved = -1
+        self._framework_saved_step = -1
         """The step of Lightning's newest checkpoint."""
         _running.append(self)
 
@@ -205,7 +205,9 @@ class ManagedLoop:
         if self._saved is not None or self._started or trainer.ckpt_path is None:
             return original()
         saved_elsewhere = [trainer.lightning_module]
-        with self._loaded.watching(partial(find_attributes, trainer, [], saved_elsewhere), self.managed.guard):
+        with self._loaded_attributes.watching(
+            partial(find_attributes, trainer, [], saved_elsewhere), self.managed.guard
+        ):
             return original()
 
     def load_training(self, original: Callable[[], Any]) -> Any:
@@ -258,15 +260,17 @@ class ManagedLoop:
         model = trainer.strategy.model
         optimizers = list(trainer.optimizers)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers], self._loaded)
-        attribute_state = self._hooks.attribute_state
+        self._hook_state = HookState(
+            trainer, self.data.loaders, [model, *optimizers, *schedulers], self._loaded_attributes
+        )
+        attribute_state = self._hook_state.attribute_state
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers = []
             schedulers = [scheduler for scheduler in schedulers if scheduler is not model.lr_scheduler]
         extras = {
             "fit-loop": self._state,
             "fit-data": self.data,
-            "fit-hooks": self._hooks,
+            "fit-hooks": self._hook_state,
             "fit-tensors": attribute_state,
         }
         return TrainingParts(model, optimizers, schedulers, trainer.precision_plugin, extras, attribute_state)
@@ -275,7 +279,7 @@ class ManagedLoop:
         """Put the loop before the saved epoch. If the saved training is `finished`, complete the restore at once."""
         self._state.restore_counters()
         self._state.restore_metrics()
-        self._hooks.restore(final=finished, finished=finished)
+        self._hook_state.restore(final=finished, finished=finished)
         if finished:
             self._saved = None
             self._resize.begin()
@@ -304,7 +308,7 @@ class ManagedLoop:
             return original()
         with managed.guard:
             if managed.active:
-                self._hooks.attribute_state.epoch_began()
+                self._hook_state.attribute_state.epoch_began()
 
         if self._saved is not None:
             self._return_to_safe_point()
@@ -317,7 +321,7 @@ class ManagedLoop:
         with managed.guard:
             self._state.merge_logged()
             if managed.active:
-                self._hooks.attribute_state.step_ended()
+                self._hook_state.attribute_state.step_ended()
         return result
 
     def _return_to_safe_point(self) -> None:
@@ -326,22 +330,22 @@ class ManagedLoop:
         with self.managed.restoring():
             self._state.restore_counters()
             self._state.restore_metrics()
-            self._hooks.restore(final=False)
+            self._hook_state.restore(final=False)
             self._resize.begin()
             self.data.fit_to_epoch(is_resized=self._resize.resizer.is_resized)
         self.managed.verify()
         self.data.replay(seeded=self._has_callback)
         with self.managed.restoring():
-            self._hooks.restore(final=True)  # the collator has run again
+            self._hook_state.restore(final=True)  # the collator has run again
         self.managed.restore_generators()
 
     def _locate(self) -> tuple[dict[str, Any], bool]:
         """Return the position, and whether Lightning has written a checkpoint of this step."""
-        return self._position(finished=False), self.trainer.global_step == self._framework_saved
+        return self._position(finished=False), self.trainer.global_step == self._framework_saved_step
 
     def framework_saves(self) -> None:
         """Note that Lightning writes a checkpoint of the current step."""
-        self._framework_saved = self.trainer.global_step
+        self._framework_saved_step = self.trainer.global_step
         with self.managed.guard:
             if self._started and self.managed.active:
                 self.data.keep_for_checkpoint()

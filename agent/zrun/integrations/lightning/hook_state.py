@@ -36,7 +36,11 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
     # A DataLoader is left out by its class. Listing it would keep its persistent workers alive after a reload.
     other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
     return Attributes(
-        owners, [*known, *other_loaders, *datasets], ["on_load_checkpoint"], _LIGHTNINGS_OWN, knows_metrics=True
+        owners,
+        known=[*known, *other_loaders, *datasets],
+        load_hooks=["on_load_checkpoint"],
+        known_paths=_LIGHTNINGS_OWN,
+        knows_metrics=True,  # LoopState saves the states of torchmetrics
     )
 
 
@@ -58,13 +62,13 @@ class HookState:
             attributes, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
         )
 
-    def _savers(self) -> dict[str, Any]:
+    def _model_checkpoints(self) -> dict[str, Any]:
         return by_class(filter(moved_folder.is_model_checkpoint, self._trainer.callbacks))
 
     def state_dict(self) -> dict[str, Any]:
         counters = {
             name: {key: vars(saver)[key] for key in _CHECKPOINT_COUNTERS if key in vars(saver)}
-            for name, saver in self._savers().items()
+            for name, saver in self._model_checkpoints().items()
         }
         return {"counters": counters}
 
@@ -76,12 +80,12 @@ class HookState:
 
         If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
         """
+        self._convert_old_format()
+
         # These loaded records are edited in place, and `apply` then puts them into the objects. A callback's record is
         # like {"state": {"best_model_path": ..., ...}}.
         records = self.attribute_state.restored
-        self._convert_old_format()
-
-        for name, saver in self._savers().items():
+        for name, saver in self._model_checkpoints().items():
             # This key holds the callback's own `state_dict()`, whose paths may be in an earlier attempt's folder.
             record = records.get(f"{name}.{SELF}", {})
             if "state" in record:

@@ -27,7 +27,7 @@ class LoopState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._saved: dict[str, Any] = {}
-        self._unmerged: dict[str, list[Any]] = {}
+        self._unmerged_sums: dict[str, list[Any]] = {}
         """The restored sums of `self.log(on_epoch=True)`, until Lightning has created their entries again."""
 
     def _loops(self) -> Iterator[tuple[str, Any]]:
@@ -70,10 +70,10 @@ class LoopState:
             if entry.is_tensor and entry.meta.on_epoch and not entry.has_reset
         }
         metrics = {
-            name: {key: _bounded(getattr(metric, key)) for key in (*metric._defaults, "_update_count")}
+            name: {key: _join_if_long(getattr(metric, key)) for key in (*metric._defaults, "_update_count")}
             for name, metric in self._metrics()
         }
-        logged = {"published": published, "sums": self._unmerged | sums, "metrics": metrics}
+        logged = {"published": published, "sums": self._unmerged_sums | sums, "metrics": metrics}
 
         return {
             "trackers": {path: tracker.state_dict() for path, tracker in self._trackers()},
@@ -117,7 +117,7 @@ class LoopState:
         saved = tree_map_only(torch.Tensor, place, self._saved)
         for name, values in saved["published"].items():
             getattr(trainer._logger_connector, name).update(values)
-        self._unmerged = saved["sums"]
+        self._unmerged_sums = saved["sums"]
 
         for name, metric in self._metrics():
             values = saved["metrics"].get(name, {})
@@ -136,12 +136,12 @@ class LoopState:
 
     def merge_logged(self) -> None:
         """Add each restored sum to Lightning's entry for it, once the module has logged that value again."""
-        if not self._unmerged:
+        if not self._unmerged_sums:
             return
         epoch_loop = self._trainer.fit_loop.epoch_loop
-        for key in self._unmerged.keys() & epoch_loop._results.keys():
+        for key in self._unmerged_sums.keys() & epoch_loop._results.keys():
             entry = epoch_loop._results[key]
-            (value, batch_size_sum) = self._unmerged.pop(key)
+            (value, batch_size_sum) = self._unmerged_sums.pop(key)
             value = value.to(entry.value.device)
             is_min_or_max = entry.meta.is_max_reduction or entry.meta.is_min_reduction
             entry.value = entry.meta.reduce_fx(value, entry.value) if is_min_or_max else value + entry.value
@@ -149,7 +149,7 @@ class LoopState:
                 entry.cumulated_batch_size = batch_size_sum.to(value.device) + entry.cumulated_batch_size
         # At the epoch's end, drop the sums that were not logged again. They must not go into the next epoch.
         if epoch_loop._num_ready_batches_reached():
-            self._unmerged = {}
+            self._unmerged_sums = {}
 
 
 def _plain_counters(loop: Any) -> dict[str, Any]:
@@ -162,7 +162,7 @@ def _form_of(metric: Any) -> list[Any]:
     return [type(metric).__name__, shapes]
 
 
-def _bounded(state: Any) -> Any:
+def _join_if_long(state: Any) -> Any:
     """Join a long list of tensors into one.
 
     A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed.

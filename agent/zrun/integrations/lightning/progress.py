@@ -27,7 +27,7 @@ _metrics: list[LoggedValues] = []
 
 
 def report_training(trainer: Any) -> None:
-    framework_steps_of(current_rank()).on_train_begin(trainer.global_step, _total(trainer))
+    framework_steps_of(current_rank()).on_train_begin(trainer.global_step, _total_steps(trainer))
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -50,7 +50,7 @@ class _Progress:
 
     def __init__(self, observers: Observers) -> None:
         self._observers = observers
-        self._phases: list[tuple[Phase, str]] = []
+        self._earlier_phases: list[tuple[Phase, str]] = []
         """The phase before each evaluation in progress. They nest, because a sanity check runs a validation."""
         self._callbacks: dict[int, Any] = {}
         """By the id of each trainer that is inside a hook: its list of callbacks when the outermost hook began."""
@@ -93,17 +93,17 @@ class _Progress:
 
     def _begin_evaluation(self, _trainer: Any) -> None:
         rank = self._observers.rank
-        self._phases.append(rank.phase())
+        self._earlier_phases.append(rank.phase())
         if self._observers.training.in_training_thread():
             rank.enter_phase(Phase.EVAL)
 
     def _end_evaluation(self, _trainer: Any) -> None:
-        previous_phase = self._phases.pop()
+        previous_phase = self._earlier_phases.pop()
         if self._observers.training.in_training_thread():
             self._observers.rank.enter_phase(*previous_phase)
 
 
-def _total(trainer: Any) -> int | None:
+def _total_steps(trainer: Any) -> int | None:
     """Return the total number of steps, or None if training is unbounded or has several optimizers."""
     if len(trainer.optimizers) != 1:
         return None

@@ -65,7 +65,7 @@ class FitResize:
         """The epoch of the last batch, or -1 before the first batch."""
         self._step_before_batch = 0
         """The step before that batch."""
-        self._described: tuple[Any, ...] = ()
+        self._described_for: tuple[Any, ...] = ()
         """The epoch and the accumulation for which the resizer was last given the batching."""
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
@@ -182,8 +182,8 @@ class FitResize:
             return None
         epoch_and_accumulation = (self._epoch, trainer.accumulate_grad_batches)
         # The loader or the accumulation may change between epochs, and the resizer must count with the present ones.
-        if epoch_and_accumulation != self._described:
-            self._described = epoch_and_accumulation
+        if epoch_and_accumulation != self._described_for:
+            self._described_for = epoch_and_accumulation
             self.resizer.follow(self._describe_batching())
 
         batch_progress = trainer.fit_loop.epoch_loop.batch_progress

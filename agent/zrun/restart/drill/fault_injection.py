@@ -25,7 +25,7 @@ EXIT_CODE: Final = 7
 SLOW_STEPS: Final = 60
 """How many steps the fault `slow` lasts. It must exceed the 50 steps after which a straggler is reported."""
 _SLOW_AT_LEAST_S: Final = 0.05
-_TOO_MUCH: Final = 1 << 60
+_OOM_BYTES: Final = 1 << 60
 """More bytes than any address space holds, so the allocation fails at once without using memory."""
 _POISON: Final = "poison"
 _DISK_FULL: Final = "disk-full"
@@ -74,12 +74,12 @@ class FaultInjector:
         ]
         """The storage outages that fired in the previous attempt. They fire again, as a real outage would last."""
 
-        self._begun_at = time.monotonic()
-        self._begun_step = 0
-        self._step_s = 0.0
-        self._slow_until = 0
+        self._last_update_at = time.monotonic()
+        self._last_update_step = 0
+        self._step_duration_s = 0.0
+        self._last_slow_step = 0
         self._slow_s = 0.0
-        self._save_fails: InjectedFault | None = None
+        self._fault_of_save: InjectedFault | None = None
 
     def before_update(self, offset: int) -> None:
         """Inject a fault that is due. With several optimizers, only the first call of a step counts.
@@ -87,15 +87,15 @@ class FaultInjector:
         `offset` turns the rank's step into the drill's, if the script has resumed but counts from 1 again.
         """
         step = self._step() + offset
-        if step == self._begun_step:
+        if step == self._last_update_step:
             return
 
         now = time.monotonic()
-        self._step_s = now - self._begun_at
-        self._begun_at = now
-        self._begun_step = step
+        self._step_duration_s = now - self._last_update_at
+        self._last_update_at = now
+        self._last_update_step = step
 
-        if step <= self._slow_until:
+        if step <= self._last_slow_step:
             time.sleep(self._slow_s)
         for fault in self._lasting_outages:
             if step >= fault.step:
@@ -119,10 +119,10 @@ class FaultInjector:
         zrun's save calls this at named points: "copy" when it takes the state, and "write" while it writes a file.
         """
         if point == "copy" and self._disk_faults and self._completed() >= self._disk_faults[0].step:
-            self._save_fails = self._disk_faults.pop(0)
-        elif point == "write" and self._save_fails is not None:
-            fault = self._save_fails
-            self._save_fails = None
+            self._fault_of_save = self._disk_faults.pop(0)
+        elif point == "write" and self._fault_of_save is not None:
+            fault = self._fault_of_save
+            self._fault_of_save = None
             if self._claim(fault, self._completed()):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -143,9 +143,9 @@ class FaultInjector:
     def _inject(self, fault: InjectedFault, step: int) -> None:
         match fault.kind:
             case "slow":
-                self._slow_until = step + SLOW_STEPS - 1
+                self._last_slow_step = step + SLOW_STEPS - 1
                 # Sleeping for the duration of a step makes this rank take twice as long.
-                self._slow_s = max(_SLOW_AT_LEAST_S, self._step_s)
+                self._slow_s = max(_SLOW_AT_LEAST_S, self._step_duration_s)
                 time.sleep(self._slow_s)
 
             case "kill":
@@ -167,4 +167,4 @@ class FaultInjector:
                 while True:
                     pass
             case "oom":  # a real error from the job's allocator
-                torch.empty(_TOO_MUCH, dtype=torch.uint8, device="cuda" if torch.cuda.is_available() else "cpu")
+                torch.empty(_OOM_BYTES, dtype=torch.uint8, device="cuda" if torch.cuda.is_available() else "cpu")

@@ -63,13 +63,13 @@ class Trace:
 
         self._last_step = drill.last_step
         """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
-        self._completed = 0
+        self._completed_step = 0
         self._writer = StepWriter(drill.trace(rank.attempt, rank.rank, env.get(env.JOB)))
         self._writer.write({"pid": os.getpid(), "world_size": rank.world_size})
 
     def record_update(self, optimizer: Any) -> None:
         """Call before each update."""
-        if self._drill.steps and self._completed >= self._last_step > 0:
+        if self._drill.steps and self._completed_step >= self._last_step > 0:
             self._wait_for_stop()
         if not optimizer_steps_of(self._rank).is_real_update:
             return
@@ -128,13 +128,13 @@ class Trace:
         models = self._weights_guard.wrap(self._take_weights)(step) or {}
         # `prints` has two characters for each tensor, by which a comparison names the tensor that differs.
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
-        counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed
+        counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed_step
         if counts_from_start_again and not session:
             # The script may have resumed by itself. Its weights then show which step of the baseline this really is.
             self.offset = self._find_in_baseline(weights) - 1
-        self._completed = step + self.offset
+        self._completed_step = step + self.offset
 
-        record = StepRecord(self._completed)
+        record = StepRecord(self._completed_step)
         record.add(
             {
                 Part.SAMPLES: {} if batch is None else {"": batch},
@@ -162,7 +162,7 @@ class Trace:
         self._updates = []
         self._write(record.to_line() | line)
         # Usually `record_update` stops the rank before this step. It has not if zrun did not see the step's update.
-        if self._drill.steps and self._completed > self._last_step:
+        if self._drill.steps and self._completed_step > self._last_step:
             self._wait_for_stop()
 
     def _take_weights(self, step: int) -> dict[str, ModelDigest]:

@@ -53,16 +53,16 @@ class AllWeights:
         """The names of the tensors and modules whose values are out of reach."""
         self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
         self._models: list[weakref.ref[Any]] = []
-        self._search_at = 0.0
+        self._next_search_at = 0.0
 
     def add_optimizer(self, optimizer: Any) -> None:
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = None
-            self._search_at = 0.0  # it may belong to a new model
+            self._next_search_at = 0.0  # it may belong to a new model
 
     def take(self, *, search: bool = False) -> dict[str, ModelDigest]:
         """Return the digests by label. With `search`, look for new modules even if that is not due."""
-        if search or time.monotonic() >= self._search_at:
+        if search or time.monotonic() >= self._next_search_at:
             self._search()
         by_label: dict[str, list[ModelDigest]] = defaultdict(list)
         for model in self._without_repeats():
@@ -87,7 +87,7 @@ class AllWeights:
         gc.collect()  # or a discarded model would be found in one run only
         compiled_graph = torch.fx.GraphModule
         self._models = [weakref.ref(model) for model in live_objects.models() if not isinstance(model, compiled_graph)]
-        self._search_at = started_at + (time.monotonic() - started_at) / _SEARCH_SHARE
+        self._next_search_at = started_at + (time.monotonic() - started_at) / _SEARCH_SHARE
 
     def _without_repeats(self) -> Iterator[_Model]:
         """Yield each tensor once, with the largest model that has it."""
@@ -118,9 +118,11 @@ class AllWeights:
 
         names = sorted(plain)
         sums = checksums([plain[name] for name in names])
-        parameters = _join(checksum for name, checksum in zip(names, sums, strict=True) if name not in model.buffers)
+        parameters = _digest_of(
+            checksum for name, checksum in zip(names, sums, strict=True) if name not in model.buffers
+        )
         kind = model.label.removeprefix(UNTRAINED)
-        return ModelDigest(_join(sums), "".join(checksum[:2] for checksum in sums), names, parameters, kind)
+        return ModelDigest(_digest_of(sums), "".join(checksum[:2] for checksum in sums), names, parameters, kind)
 
 
 def digest_parameters(models: Collection[ModelDigest]) -> dict[str, str]:
@@ -130,7 +132,7 @@ def digest_parameters(models: Collection[ModelDigest]) -> dict[str, str]:
         alike = [model for model in models if model.kind == kind]
         count = sum(len(model.names) for model in alike)
         noun = "tensor" if count == 1 else "tensors"
-        digests[f"parameters of {kind} ({count} {noun})"] = _join(sorted(model.parameters for model in alike))
+        digests[f"parameters of {kind} ({count} {noun})"] = _digest_of(sorted(model.parameters for model in alike))
     return digests
 
 
@@ -145,10 +147,10 @@ def digest_state(optimizer: Any) -> str:
             values.append(state)
 
     parts = [part for value in values if isinstance(value, torch.Tensor) for _, part in _plain_parts("", value)]
-    return _join(sorted(checksums([part for part in parts if part is not None])))
+    return _digest_of(sorted(checksums([part for part in parts if part is not None])))
 
 
-def _join(sums: Iterable[str]) -> str:
+def _digest_of(sums: Iterable[str]) -> str:
     return hashlib.sha256("".join(sums).encode()).hexdigest()[:16]
 
 

@@ -20,11 +20,11 @@ from zrun.restart.models.byte_view import dense, on_cpu, view_of
 Pack = Sequence[torch.Tensor]
 """Tensors of one dtype and device, which are summed as one."""
 
-_HASHED_WHOLE: Final = 16 << 10
-_WORD: Final = 8
+_HASHED_WHOLE_BYTES: Final = 16 << 10
+_WORD_BYTES: Final = 8
 _BLOCK_BYTES: Final = 512 << 10
 """The size of a block for each thread. It fits the second-level cache of a core."""
-_PER_TRANSFER: Final = 128
+_PACKS_PER_TRANSFER: Final = 128
 """Packs whose sums share one device-to-host transfer."""
 _PACK_BYTES: Final = 16 << 20
 _SMALL_ON_DEVICE: Final = 4 << 20
@@ -68,8 +68,8 @@ class Checksums:
         self._on_device: list[tuple[torch.Tensor, dict[int, int]]] = []
         """The results of `_summary` that await their transfer: joined in one tensor, and their sizes by pack index."""
         with torch.autocast("cpu", enabled=False):  # it would convert what is concatenated
-            for start in range(0, len(packs), _PER_TRANSFER):
-                batch = dict(enumerate(packs[start : start + _PER_TRANSFER], start))
+            for start in range(0, len(packs), _PACKS_PER_TRANSFER):
+                batch = dict(enumerate(packs[start : start + _PACKS_PER_TRANSFER], start))
                 try:
                     self._add(batch)
                 except torch.OutOfMemoryError:
@@ -117,15 +117,15 @@ def _summary(tensor: torch.Tensor) -> torch.Tensor:
     """Return the bytes to hash: all those of a small tensor, or else its column sums, row sums and leftover bytes."""
     plain = dense(tensor).resolve_conj().resolve_neg().contiguous()
     data = plain.as_strided((plain.numel(),), (1,)).view(torch.uint8)
-    if data.numel() <= _HASHED_WHOLE:
+    if data.numel() <= _HASHED_WHOLE_BYTES:
         return data
 
     # A view as int64 must begin at a multiple of eight bytes, as a copy does.
-    if data.storage_offset() % _WORD:
+    if data.storage_offset() % _WORD_BYTES:
         data = data.clone()
-    words = data.numel() // _WORD
+    words = data.numel() // _WORD_BYTES
     width = math.isqrt(words) | 1  # odd, so that flipping the top bit of every word does not cancel
-    matrix_bytes = words // width * width * _WORD
+    matrix_bytes = words // width * width * _WORD_BYTES
     matrix = data[:matrix_bytes].view(torch.int64).view(-1, width)
     columns, rows = _sum_in_blocks(matrix) if matrix.is_cpu else (matrix.sum(0), matrix.sum(1))
     return torch.cat([columns.view(torch.uint8), rows.view(torch.uint8), data[matrix_bytes:]])

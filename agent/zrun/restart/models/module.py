@@ -104,7 +104,7 @@ class ModuleIndex:
 
 def index_module(model: nn.Module) -> ModuleIndex:
     index = ModuleIndex()
-    _take_module(index, {}, "", model, None)
+    _take_module(index, first_names={}, name="", module=model, ddp=None)
     return index
 
 

@@ -230,7 +230,7 @@ class FrameworkCheckpoints:
         """An earlier attempt's newest checkpoint, which the warning names if this call starts over."""
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
-        self._saved_after: dict[Path, int] = {}
+        self._step_of_save: dict[Path, int] = {}
         """On the leader: the job's step at each save of this attempt."""
         self._saved_at: dict[Path, float] = {}
         """On the leader: the monotonic time at which each of them ended."""
@@ -241,7 +241,7 @@ class FrameworkCheckpoints:
         """The ledger's entry for the checkpoint that the framework is to load."""
         self._is_loading = False
         """True from the choice until the loop starts. An error in that time is blamed on the chosen checkpoint."""
-        self._chooses = False
+        self._has_chosen_source = False
         """The source was chosen through this object, and not by ZrunCallback."""
         self._was_finished = False
         self._auto_resume_mark: Path | None = None
@@ -423,7 +423,7 @@ class FrameworkCheckpoints:
     def _judge(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step`, and how a restart would use it, if it would."""
         chosen = self._select_in_training()
-        if chosen.path is None or self._rank.settings.resume == "never" or self._saved_after.get(chosen.path) != step:
+        if chosen.path is None or self._rank.settings.resume == "never" or self._step_of_save.get(chosen.path) != step:
             return None
         candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
         lacks = "a part of the trained state" if candidate.lossy else str(chosen.lacks)
@@ -455,7 +455,7 @@ class FrameworkCheckpoints:
 
     def resume_elsewhere(self) -> None:
         """Note that zrun's own state is restored. Call it in the place of `resume_from`."""
-        self._chooses = True
+        self._has_chosen_source = True
 
     def _is_unchanged(self, entry: Entry) -> bool:
         """Return whether the entry's path still holds the checkpoint that this save has written.
@@ -557,7 +557,7 @@ class FrameworkCheckpoints:
 
         Without one, report that an earlier attempt's is not used. `unshared` gives the reason: not every rank sees it.
         """
-        self._chooses = True
+        self._has_chosen_source = True
         self._chosen = checkpoint
         self._is_loading = True
         if checkpoint is None:
@@ -605,7 +605,7 @@ class FrameworkCheckpoints:
         if chosen.get("flags"):
             self._model = model()
             self._model.restore(chosen["flags"])
-        elif self._chooses and self._tracker is not None:
+        elif self._has_chosen_source and self._tracker is not None:
             self._model = self._model_guard.wrap(model)()
         if self._rank.heartbeat is not None and (changes := self._model or self._model_guard.wrap(model)()):
             self._verifier.use_model(changes.model)
@@ -639,7 +639,7 @@ class FrameworkCheckpoints:
             yield
             return
 
-        self._guard.wrap(self._replace_extra)()
+        self._guard.wrap(self._delete_superseded_extras)()
         changes = self._changes() | ({} if step is None else {"step": step})
         changes |= self._rank.part(SizeTerms).describe()
         if self.locate is not None:
@@ -658,20 +658,20 @@ class FrameworkCheckpoints:
         self._saved(path, previous_stamp, changes)
         if lasting and not changes["after_stop"]:
             self._regular = (path, step or self.format.to_candidate(Path(path)).step, previous_stamp)
-            self._guard.wrap(self._replace_extra)()
+            self._guard.wrap(self._delete_superseded_extras)()
 
     def _saved(self, path: str, previous_stamp: list[int] | None, changes: dict[str, Any]) -> None:
         # An unchanged stamp means that the save is still being written in the background. A remote one has no stamp.
         if (after := self._stamp(path)) != previous_stamp or "://" in path:
             self._record("saved", path=path, stamp=after, **changes)
-            self._saved_after[Path(path)] = training_of(self._rank).step
+            self._step_of_save[Path(path)] = training_of(self._rank).step
             self._saved_at[Path(path)] = time.monotonic()
             sources.writes_to(Path(path).parent)
             newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
             # The first operand puts the save at the front, and the last one replaces an older entry of its path.
             self._entries = newest | self._entries | newest
 
-    def _replace_extra(self) -> None:
+    def _delete_superseded_extras(self) -> None:
         """Delete the extra saves that the newest regular save makes needless, if that is complete.
 
         Another rank or thread may still be writing the regular save, so this is tried again later.
@@ -687,7 +687,7 @@ class FrameworkCheckpoints:
                     self._regular = None
 
     def finish(self) -> None:
-        self._guard.wrap(self._replace_extra)()
+        self._guard.wrap(self._delete_superseded_extras)()
         self._extras.training = ""
         if not handed_over(self._rank):
             self._record("trained")

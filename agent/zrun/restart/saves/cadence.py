@@ -61,7 +61,7 @@ class Countdown:
         self._left_s = left_s
         self._broadcast = broadcast_from_rank_zero
         self._clock = clock
-        self._last: tuple[int, float] | None = None
+        self._last_check: tuple[int, float] | None = None
         """The step and the time of the last check."""
         self._next_check_step = 0
 
@@ -72,11 +72,11 @@ class Countdown:
         now = self._clock()
         left_s = self._left_s()
         step_s = None
-        if self._last is not None:
-            last_step, last_time = self._last
+        if self._last_check is not None:
+            last_step, last_time = self._last_check
             if step > last_step:
                 step_s = (now - last_time) / (step - last_step)
-        self._last = (step, now)
+        self._last_check = (step, now)
 
         # Check again after half the remaining time, so that a slowdown is noticed early enough.
         wait_s = min(left_s / 2, _MAX_WAIT_S)

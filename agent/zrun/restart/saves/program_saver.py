@@ -61,20 +61,20 @@ class ProgramSaver(Saver):
         self._adapter = adapter
         self._training = training_of(rank)
         self._extras = extra_saves_of(rank)
-        self._ranks: consensus.Consensus
+        self._consensus: consensus.Consensus
         """The exchanges among the ranks, which `open` sets up."""
 
         self._step = 0
         """The program's number of the completed step."""
         self._regular_path_of_step: str | Path | None = None
         """Where the program has saved that step by its own schedule, if it has."""
-        self._newest = ""
+        self._newest_path = ""
         """The path of the newest save."""
         self._unannounced_step = 0
         """The step of the newest save, until that is on disk and the agent has been told. Otherwise 0."""
         self._regular: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
-        self._has_timed = False
+        self._has_explained_timer = False
         """The user has been told about timed saves."""
         self._write_s = 0.0
         """How long training has waited for the newest extra save."""
@@ -90,13 +90,13 @@ class ProgramSaver(Saver):
             group_size = dist.get_world_size() if dist.is_initialized() else 1
             if group_size != rank.world_size:
                 raise ValueError("the default process group does not have all ranks")
-            self._ranks = consensus.Consensus(rank.rank, rank.world_size)
-            if not self._ranks.on_any_rank(not self._adapter.enabled):
+            self._consensus = consensus.Consensus(rank.rank, rank.world_size)
+            if not self._consensus.on_any_rank(not self._adapter.enabled):
                 self.timer = self._make_timer(rank.settings)
                 self._training.add_saver(self)
 
     def _make_timer(self, settings: RankSettings) -> EverySteps | EverySeconds:
-        broadcast = self._ranks.broadcast_from_rank_zero
+        broadcast = self._consensus.broadcast_from_rank_zero
         if settings.save_every_auto:
             return EverySeconds(lambda: choose_interval(self._write_s, blocks=True), broadcast)
 
@@ -110,14 +110,14 @@ class ProgramSaver(Saver):
         """Report the last save, and leave the Training's savers."""
         self.guard.wrap(self._announce)()
         if not failed:
-            self.guard.wrap(self._replace_extra)()
+            self.guard.wrap(self._delete_superseded_extras)()
         self._training.announces_saves = False
         self._training.remove_saver(self)
 
     def save_by_schedule(self, step: int) -> None:
         """Let the program save its `step` if that is due. Call it before the safe point. Its errors are its own."""
         self.guard.wrap(self._announce)()
-        self.guard.wrap(self._replace_extra)()
+        self.guard.wrap(self._delete_superseded_extras)()
         self._step = step
         self._regular_path_of_step = save_if_due(self._adapter, step)
         if self._regular_path_of_step:
@@ -143,19 +143,19 @@ class ProgramSaver(Saver):
 
         # Restart the timer now, so that a save that is skipped or fails is not tried again in every step.
         self.timer.saved()
-        has_regular_save = self._ranks.on_any_rank(self._regular_path_of_step)
+        has_regular_save = self._consensus.on_any_rank(self._regular_path_of_step)
         if not is_requested:
             if has_regular_save or self.on_any_rank(rank.rank == 0 and not self._has_room()):
                 return SaveStatus.NOT_SAVED
-            if is_timed and rank.rank == 0 and not self._has_timed:
-                self._has_timed = True
+            if is_timed and rank.rank == 0 and not self._has_explained_timer:
+                self._has_explained_timer = True
                 rank.say("asking the program for a timed save; checkpoint.every sets how often")
 
         outcome = self._await_regular() if has_regular_save else self._save_extra()
-        problems = self._ranks.problems(outcome.problem or None)
+        problems = self._consensus.problems(outcome.problem or None)
         if not problems:
             self._note_save(outcome.path)
-            self._replace_extra()
+            self._delete_superseded_extras()
             return SaveStatus.SAVED
 
         self._regular = None  # it may be the one that has failed
@@ -165,7 +165,7 @@ class ProgramSaver(Saver):
         return SaveStatus.NOT_SAVED
 
     def on_any_rank(self, own: bool) -> bool:
-        return self._ranks.on_any_rank(own)
+        return self._consensus.on_any_rank(own)
 
     def _save_extra(self) -> ExtraSaveOutcome:
         began_at = time.monotonic()
@@ -182,7 +182,7 @@ class ProgramSaver(Saver):
             str(self._regular_path_of_step or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")
         )
 
-    def _replace_extra(self) -> None:
+    def _delete_superseded_extras(self) -> None:
         """Delete the extra saves that the newest regular save makes needless, once that is on disk."""
         if self._regular is not None and not self._adapter.is_writing():
             path, step = self._regular
@@ -192,9 +192,9 @@ class ProgramSaver(Saver):
 
     def _has_room(self) -> bool:
         """Return whether the disk has room to spare. Some programs never delete a checkpoint."""
-        newest = Path(self._newest)
+        newest = Path(self._newest_path)
         with contextlib.suppress(OSError):
-            size = sum(path.stat().st_size for path in (newest, *newest.rglob("*"))) if self._newest else 0
+            size = sum(path.stat().st_size for path in (newest, *newest.rglob("*"))) if self._newest_path else 0
             if 0 <= free_bytes(newest) < _FREE_COPIES * size:
                 self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
                 return False
@@ -202,13 +202,13 @@ class ProgramSaver(Saver):
 
     def _note_save(self, path: str | Path) -> None:
         self.timer.saved()
-        self._newest = str(path)
+        self._newest_path = str(path)
         self._unannounced_step = self._training.step
         self._announce()
 
     def _announce(self) -> None:
         if self._unannounced_step and not self._adapter.is_writing():
-            announce(self._rank, self._unannounced_step, self._newest)
+            announce(self._rank, self._unannounced_step, self._newest_path)
             self._unannounced_step = 0
 
     def _step_aside(self, error: Exception) -> None:

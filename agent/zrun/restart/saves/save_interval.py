@@ -12,7 +12,7 @@ RISK_LIMIT_S: Final = 1800.0
 _BACKGROUND_FACTOR: Final = 10
 _BLOCKING_FACTOR: Final = 100
 _LEAD_SHARE: Final = 0.2
-_SAMPLES: Final = 5
+_MEASURED_STEPS: Final = 5
 
 
 def choose_interval(write_s: float, *, blocks: bool = False) -> float:
@@ -48,13 +48,13 @@ class SaveClock:
     def __init__(self, every_s: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._every_s = every_s
         self._clock = clock
-        self._auto_s = choose_interval(0.0)
+        self._auto_interval_s = choose_interval(0.0)
         self._saved_at = clock()
         self._is_writing = False
         self._resumed_step = 0
         self._inherited_steps = 0
-        self._durations: deque[float] = deque(maxlen=_SAMPLES)
-        self._step_ended: float | None = None
+        self._step_durations: deque[float] = deque(maxlen=_MEASURED_STEPS)
+        self._step_ended_at: float | None = None
         self._unsaved_s = 0.0
         """The duration of the steps since a save was last completed or skipped. Only `warning` uses it."""
         self._warned = False
@@ -67,10 +67,10 @@ class SaveClock:
 
     def step_done(self) -> None:
         now = self._clock()
-        if self._step_ended is not None:
-            self._durations.append(now - self._step_ended)
-            self._unsaved_s += now - self._step_ended
-        self._step_ended = now
+        if self._step_ended_at is not None:
+            self._step_durations.append(now - self._step_ended_at)
+            self._unsaved_s += now - self._step_ended_at
+        self._step_ended_at = now
 
     def save_began(self) -> None:
         self._restart(self._clock())
@@ -96,7 +96,7 @@ class SaveClock:
             self._inherited_steps = min(self._inherited_steps, max(0, self._resumed_step - save.step))
 
     def _end_write(self, write_s: float, *, blocks: bool) -> None:
-        self._auto_s = choose_interval(write_s, blocks=blocks)
+        self._auto_interval_s = choose_interval(write_s, blocks=blocks)
         if blocks:
             self._restart(self._clock())
         self._is_writing = False
@@ -111,22 +111,23 @@ class SaveClock:
             interval_s = self._every_s
         elif self._is_writing:
             # A new save would make the training wait for the present write, which may be slower than any before.
-            interval_s = max(self._auto_s, LONGEST_S)
+            interval_s = max(self._auto_interval_s, LONGEST_S)
         else:
-            interval_s = self._auto_s
+            interval_s = self._auto_interval_s
 
-        inherited_s = self._inherited_steps * min(self._durations, default=0.0)
+        inherited_s = self._inherited_steps * min(self._step_durations, default=0.0)
         return self._saved_at + interval_s - inherited_s - self._clock()
 
     def is_due(self, lead_s: float) -> bool:
         """Return whether an automatic checkpoint is due within `lead_s`, or a fifth of its interval if that is less."""
-        return self.left_s() <= min(lead_s, _LEAD_SHARE * self._auto_s)
+        return self.left_s() <= min(lead_s, _LEAD_SHARE * self._auto_interval_s)
 
     def warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
         """Return a warning, once, if more than RISK_LIMIT_S of training is or will be unsaved."""
         risk_s = self._unsaved_s
-        if every_steps and len(self._durations) == _SAMPLES:  # the minimum ignores evaluations and compilation
-            risk_s = max(risk_s, min(self._durations) * min(every_steps, total_steps or every_steps))
+        if every_steps and len(self._step_durations) == _MEASURED_STEPS:
+            # Predict from the shortest step, which leaves out evaluations and compilation.
+            risk_s = max(risk_s, min(self._step_durations) * min(every_steps, total_steps or every_steps))
         if self._warned or risk_s <= RISK_LIMIT_S:
             return None
         self._warned = True

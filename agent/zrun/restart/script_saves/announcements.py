@@ -163,7 +163,7 @@ class Announcer:
             # `announces_saves` is set if a save adapter reports the program's saves itself.
             if save.state_files and not training_of(self._rank).announces_saves:
                 # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
-                self._finished(narrow(save, recent_saves))
+                self._announce_finished(narrow(save, recent_saves))
 
         awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
         self._awaits_files = any(save.finished for save in awaited)
@@ -172,9 +172,9 @@ class Announcer:
         self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= first_step]
         self._judged = {save for save in self._judged if save.step >= first_step}
 
-    def _finished(self, save: saves.Save) -> None:
+    def _announce_finished(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
-        earlier = self._newest or self._loaded
+        earlier = self._newest or self._loaded_save
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
         if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
@@ -190,7 +190,7 @@ class Announcer:
         self._announce(save.id.step, path, interval_s, is_export=latest.is_export(save))
 
     @cached_property
-    def _loaded(self) -> saves.Save | None:
+    def _loaded_save(self) -> saves.Save | None:
         """The save of an earlier attempt from which this one has resumed."""
         loaded = self._tracker.resumption.loaded_save
         if loaded is None:
@@ -232,7 +232,7 @@ class Announcer:
         return SaveTerms(
             resumable=how is not None,
             how=how or "",
-            arguments="" if how else self._arguments,
+            arguments="" if how else self._suggested_arguments,
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             lead=None if self._rank.settings.capture_loop else 0,
@@ -243,7 +243,7 @@ class Announcer:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""
 
     @cached_property
-    def _arguments(self) -> str:
+    def _suggested_arguments(self) -> str:
         return self._tracker.handover.suggest_arguments()
 
     def _is_shared(self, path: Path) -> bool:

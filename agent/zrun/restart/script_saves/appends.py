@@ -47,7 +47,7 @@ class Appends:
         self._rank = rank
         self._ledger = ledger
         self._on_metrics = on_metrics
-        self._poll_at = 0.0
+        self._next_poll_at = 0.0
         self._seen_base_names: set[str] = set()
         """The base names of the files that `on_event` or `poll` has seen, which `poll` skips from then on."""
         self._own_dirs = list_own_folders()
@@ -83,7 +83,7 @@ class Appends:
         Only zrun's watcher thread looks. `at_boundary` marks a call from the training thread, after a step or a phase.
         """
         started_at = time.monotonic()
-        if at_boundary or started_at < self._poll_at:
+        if at_boundary or started_at < self._next_poll_at:
             return
         training = training_of(self._rank)
         if training.uses_session or training.step or len(self._seen_base_names) > _MAX_REPORTED:
@@ -96,7 +96,7 @@ class Appends:
                     if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
                         self._found_open(link.readlink())
         # With many open files, look less often, so that this takes at most 0.5 % of the time.
-        self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
+        self._next_poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 
     def _found_open(self, path: Path) -> None:
         if path.name not in self._seen_base_names and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):

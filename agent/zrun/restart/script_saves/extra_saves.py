@@ -70,7 +70,7 @@ class ExtraSaves:
         # The latest request to save
         self._request_step = -1
         self._from_user = False
-        self._unserved = False
+        self._has_open_request = False
         """The user has requested a save, and none has been made for it yet."""
 
         folder = env.get(env.ATTEMPT_DIR)
@@ -142,7 +142,7 @@ class ExtraSaves:
         if step != self._request_step:
             self._request_step = step
             self._from_user = not _take_supervisors_mark()
-            self._unserved = self._from_user
+            self._has_open_request = self._from_user
         return self._from_user
 
     def serves_user(self) -> bool:
@@ -153,8 +153,8 @@ class ExtraSaves:
         is_of_this_step = self._request_step == training_of(self.rank).step
         request = self.rank.stop_request()
         is_for_stop = request is not None and request.kind is StopKind.STOP
-        unserved = self._unserved
-        self._unserved = False
+        unserved = self._has_open_request
+        self._has_open_request = False
         return unserved and (is_of_this_step or not is_for_stop)
 
     # Saving and deleting

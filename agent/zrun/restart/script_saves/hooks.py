@@ -35,7 +35,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
-_OF_ENTRIES: Final = {
+_ENTRY_OPERATIONS: Final = {
     "os.mkdir": Operation.MAKE_FOLDER,
     "os.remove": Operation.REMOVE,
     "shutil.rmtree": Operation.REMOVE_TREE,
@@ -198,12 +198,12 @@ def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
     if name in {"os.listdir", "os.scandir"}:
         return FileEvent(Operation.LIST, os.fsdecode(file))
     if name != "os.rename":
-        path = _entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
-        return FileEvent(_OF_ENTRIES[name], path) if path else None
+        path = _resolve_entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
+        return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
 
     # The arguments of os.rename are the source, the target, and a dir_fd for each.
-    source = _entry(file, args[2])
-    target = _entry(args[1], args[3])
+    source = _resolve_entry(file, args[2])
+    target = _resolve_entry(args[1], args[3])
     if source is None or target is None or source == target or not source.exists():
         return None
     return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)
@@ -220,7 +220,7 @@ def _opening(name: str, flags: int) -> FileEvent | None:
     return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))
 
 
-def _entry(name: Any, dir_fd: int | None = None) -> Path | None:
+def _resolve_entry(name: Any, dir_fd: int | None = None) -> Path | None:
     """Resolve all but the last component: renaming or deleting a symbolic link does not touch its target."""
     path = Path(os.fsdecode(name))
     if dir_fd is not None and dir_fd >= 0:

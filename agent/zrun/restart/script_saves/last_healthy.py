@@ -54,7 +54,7 @@ class LastHealthySave:
     def __init__(self, rank: RankContext, backup_dir: Path) -> None:
         self._rank = rank
         self._backup_dir = backup_dir
-        self._chosen: dict[int, _Choice] = {}
+        self._choices: dict[int, _Choice] = {}
         """The choices so far, by the first step with a bad loss."""
 
     @property
@@ -69,13 +69,13 @@ class LastHealthySave:
         `paths` are the files that an operation on `root` destroys, and `saves` has the save of each known file.
         """
         bad_step = recorder_of(self._rank).diverged_at()
-        if bad_step is None or (bad_step not in self._chosen and len(self._chosen) >= _MAX_SAVES):
+        if bad_step is None or (bad_step not in self._choices and len(self._choices) >= _MAX_SAVES):
             return
-        if bad_step not in self._chosen:
-            self._chosen[bad_step] = choice = _choose(saves, bad_step)
+        if bad_step not in self._choices:
+            self._choices[bad_step] = choice = _choose(saves, bad_step)
             self._report(choice.step, choice.named)
 
-        choice = self._chosen[bad_step]
+        choice = self._choices[bad_step]
         unpreserved_files = choice.files
         paths = list(paths)
         folders = {path.parent for path in paths if path in unpreserved_files}

@@ -136,7 +136,7 @@ class EarlierOutput:
         for place, folder in output_folders.left_aside(self._ledger).items():
             # Another rank may already have set the folder aside for this attempt, and that must stay so.
             if place != output_folders.place_of(folder, self._ledger):
-                self._put_back(place, folder, lambda _: False)
+                self._put_back(place, folder, yields=lambda _: False)
 
     def set_aside(self) -> None:
         """Rename this attempt's folders, and point the checkpoint that the script will get to its new place."""
@@ -168,7 +168,7 @@ class EarlierOutput:
         places = self._places
         self._places = {}
         for folder, place in places.items():
-            self._put_back(place, folder, lambda path: path not in self._checkpoints)
+            self._put_back(place, folder, yields=lambda path: path not in self._checkpoints)
             vars(self._handover).pop("newest", None)  # it is cached, and its files have moved
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:

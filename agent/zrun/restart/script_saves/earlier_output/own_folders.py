@@ -34,13 +34,16 @@ class OwnFolders:
         """`of_first_start` is what srun's tasks have created before the job. A file among that counts as a folder."""
         self._of_first_start = of_first_start
         self._saved = set(history.replay(entries))
-        self._whole = _paths(entries, "saved", "saving", "extra-save")
+        self._framework_saves = _paths(entries, "saved", "saving", "extra-save")
         """A framework's checkpoints, whose parts need no check."""
         training_folders = {
             Path(entry["call"].get("directory", "/")) for entry in entries if entry["event"] == "training"
         }
         self._outputs = (
-            self._saved | self._whole | _paths(entries, "made") | {path.resolve() for path in training_folders}
+            self._saved
+            | self._framework_saves
+            | _paths(entries, "made")
+            | {path.resolve() for path in training_folders}
         )
         """The saves, the folders that were made for them, and the frameworks' output directories."""
 
@@ -54,14 +57,14 @@ class OwnFolders:
 
     def named_by(self, text: str) -> frozenset[Path]:
         """Return the job's own folders that an error's `text` names."""
-        return _outermost(folder for folder in self._found_in(text) if self._is_own(folder, strict=False))
+        return _outermost(folder for folder in self._mentioned_in(text) if self._is_own(folder, strict=False))
 
     def likely(self, arguments: Sequence[str]) -> frozenset[Path]:
         """Return the job's own folders that look like its output, given the script's `arguments`.
 
         They hold the training's output, or next to nothing. The latter rule spares a data set.
         """
-        named_folders = self._found_in(" ".join(arguments))
+        named_folders = self._mentioned_in(" ".join(arguments))
         # If the arguments name `outputs/a`, that folder is the candidate, and not all of `outputs`.
         their_parents = {parent for folder in named_folders for parent in folder.parents}
         own_folders = _outermost(
@@ -75,7 +78,7 @@ class OwnFolders:
             if _holds(folder, self._outputs) or (folder in nearby and _is_small(folder))
         )
 
-    def _found_in(self, text: str) -> set[Path]:
+    def _mentioned_in(self, text: str) -> set[Path]:
         """Return the folders that the job has created and that `text` mentions.
 
         A word may be any path to a folder. A name with spaces is found by its usual spellings.
@@ -94,7 +97,7 @@ class OwnFolders:
 
     def _has_foreign(self, path: Path, *, strict: bool) -> bool:
         """Return whether `path` is or holds a checkpoint that the ledger lacks, or if `strict`, such a folder."""
-        if path in self._whole or path.name.startswith((".zrun-", "__pycache__")):
+        if path in self._framework_saves or path.name.startswith((".zrun-", "__pycache__")):
             return False
         if not is_folder(path):
             return path not in self._known and file_types.kind_of_name(path) is Kind.STATE

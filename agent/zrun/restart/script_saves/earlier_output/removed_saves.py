@@ -40,7 +40,7 @@ class RemovedSaves:
         last_trained_attempt = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
         # An attempt that ended before its first step may have left files in the store, so take those over. It may have
         # had more ranks, whose files the modulo divides among the present ones.
-        self._kept = [
+        self._kept_entries = [
             entry
             for entry in entries
             if entry["event"] == _KEPT
@@ -68,14 +68,14 @@ class RemovedSaves:
         fields = {"path": str(path), "place": str(place), "saved_step": file.step}
         self._kept_now.add(path)
         self._ledger.append(_KEPT, **fields)
-        self._kept.append({"attempt": self._rank.attempt, **fields})
+        self._kept_entries.append({"attempt": self._rank.attempt, **fields})
 
     def put_back(self, step: int) -> list[Path]:
         """Return the files that are back. The saves after `step` stay in the store: the training makes them again."""
         self.is_watching = False
         restored_paths = []
-        while self._kept:
-            entry = self._kept.pop()
+        while self._kept_entries:
+            entry = self._kept_entries.pop()
             if entry["saved_step"] <= step and self._move_back(Path(entry["place"]), Path(entry["path"])):
                 self._ledger.append(history.PUT_BACK, path=entry["path"], removed_in=entry["attempt"])
                 restored_paths.append(Path(entry["path"]))
