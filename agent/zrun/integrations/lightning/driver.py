@@ -267,6 +267,7 @@ class ManagedLoop:
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers = []
             schedulers = [scheduler for scheduler in schedulers if scheduler is not model.lr_scheduler]
+
         extras = {
             "fit-loop": self._state,
             "fit-data": self.data,

@@ -45,6 +45,7 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
         if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > size_limit:
             packs.append([index])
             continue
+
         kind = dtype, tensor.get_device()
         pack, used_bytes = open_packs.get(kind, (None, 0))
         if pack is None or used_bytes + size > _PACK_BYTES:
