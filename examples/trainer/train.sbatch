@@ -4,6 +4,7 @@
 #SBATCH --requeue --open-mode=append
 
 export MASTER_ADDR=$(hostname)
+export SLURM_KILL_BAD_EXIT=0
 export ZRUN_EXIT_DIR=$(mktemp -d "$PWD/.zrun-exit-XXXXXX")
 trap 'cancelled=yes' TERM
 
