@@ -27,6 +27,7 @@ POLL_S: Final = 1.0
 LAST_S: Final = 20.0
 """Time for the final messages when no other coordinator will follow."""
 LEAVE_S: Final = 1.0
+"""Time for the pending messages at an exit, when the next coordinator can send the rest."""
 _INCLUDED_IN: Final = {"bad_loss": "failed"}
 """A URL that asks for "failed" gets "bad_loss" too: a diverged job is as lost, but never reaches that state."""
 
@@ -46,6 +47,7 @@ class Notifier:
         self._sent: dict[str, set[tuple[str, str]]] = {}
         """By job: (key of a message, name of the secret with the address)."""
         self._in_flight: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """The delivery that is under way on each lane, by (job, name of the secret)."""
         self._done: dict[str, float | None] = {}
         """Finished jobs with nothing left to send -> their end time."""
         self._is_last_coordinator = False
@@ -95,16 +97,18 @@ class Notifier:
 
         has_unsent = False
         for message in (*self._launch_messages.read(job), *messages):
+            # `message.on` is the occasion, such as "hang", and a rule lists the occasions that it wants. A URL that
+            # several rules name gets the message once.
             triggers = {message.on, _INCLUDED_IN.get(message.on)}
-            for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if triggers & {*rule.on}):
-                if (message.key, secret) in sent:
+            for secret_name in dict.fromkeys(rule.url_secret for rule in job.spec.notify if triggers & {*rule.on}):
+                if (message.key, secret_name) in sent:
                     continue
                 has_unsent = True
-                lane = (job.id, secret)
-                url = job.environment.secrets.get(secret)
+                lane = (job.id, secret_name)
+                url = job.environment.secrets.get(secret_name)
                 if url is not None and lane not in self._in_flight:  # a missing URL is supplied by a resume
-                    sent.add((message.key, secret))
-                    self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret, url))
+                    sent.add((message.key, secret_name))
+                    self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret_name, url))
 
         if job.state.over and not has_unsent:
             self._done[job.id] = job.state.ended_at
@@ -129,6 +133,7 @@ class Notifier:
             del self._in_flight[job.id, secret]
 
     def _record(self, job: JobRecord, message: Notification, secret: str, outcome: DeliveryResult) -> None:
+        """Append the outcome to messages.jsonl, and log it. Even an undelivered message is then not sent again."""
         error = job.redactor.text(outcome.error)
         line = {
             "ts": current_timestamp(),
@@ -157,6 +162,7 @@ class Notifier:
 
         if not outcome.delivered:
             why = f"{outcome.status or 'no answer'}: {error}"
+            # Note the failure in events.jsonl, under the number of the journal's latest committed event.
             job.run_files.remark(
                 self._cluster.pipeline.committed_n, "a message was not delivered", to=secret, error=why
             )
@@ -171,6 +177,7 @@ async def run_notifier(cluster: Cluster, *, embedded: bool) -> AsyncIterator[Non
         yield
     finally:
         running.cancel()
+        # An embedded coordinator belongs to one launch, so it has no successor once that launch's job is over.
         await notifier.finish(last=embedded and all(job.state.over for job in cluster.jobs.values()))
 
 

@@ -39,6 +39,7 @@ from zrun.decisions.transitions import Stage
 from zrun.wire.metrics import ALL_CHARTED_NODES
 
 ALLOCATE_S: Final = 1.0
+"""The interval at which the scheduler reconsiders its allocation, even if nothing has happened."""
 CLOCK_JUMP_S: Final = 1.0
 """A wall-clock change of at least this size is a jump, not gradual NTP correction."""
 IDLE_TIMEOUT_S: Final = 60.0
@@ -61,22 +62,25 @@ class WorkloadWatch:
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._empty_since: dict[str, float] = {}
+        """For each waiting job whose workload has no connected agent, since when that has been so."""
 
     def abandoned_jobs(self, now: float) -> list[str]:
         """Return the waiting jobs whose workload has had no connected agent for DELETED_AFTER_S."""
-        waiting = {
+        workload_of_job = {
             name: workload
             for name, job in self._cluster.live.items()
             if job.state.stage in NEEDS_NODES and (workload := job.spec.placement.labels.get(WORKLOAD))
         }
-        nodes = self._cluster.table.nodes.values() if waiting else ()
-        present = {
+        nodes = self._cluster.table.nodes.values() if workload_of_job else ()
+        connected_workloads = {
             node_entry.report.labels.get(WORKLOAD)
             for node_entry in nodes
             if node_entry.connected and node_entry.report is not None
         }
         self._empty_since = {
-            name: self._empty_since.get(name, now) for name, workload in waiting.items() if workload not in present
+            name: self._empty_since.get(name, now)
+            for name, workload in workload_of_job.items()
+            if workload not in connected_workloads
         }
         return [name for name, since in self._empty_since.items() if now - since >= DELETED_AFTER_S]
 
@@ -119,6 +123,7 @@ class Sweep:
         # Leases come first, because a timer may declare a node lost.
         self._review_leases({node_entry.node for node_entry in quiet_nodes})
         self.fire_timers()
+        # Process the heartbeats that have arrived meanwhile.
         cluster.check_progress()
         for node_entry in quiet_nodes:
             self._check_node(node_entry, silence)
@@ -131,7 +136,7 @@ class Sweep:
         self._allocate(silence)
 
     def _find_quiet_nodes(self, silence: float, since_sweep_s: float) -> list[NodeEntry]:
-        """Return the nodes that are disconnected, or absent by the standard of the shortest lease."""
+        """Return the nodes that are disconnected, or have been silent for half (ABSENT) of the shortest lease."""
         cluster = self.cluster
         absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
         if since_sweep_s >= absent_s:  # this process stalled, so no agent was in contact
@@ -155,6 +160,7 @@ class Sweep:
     def _send_due_messages(self) -> None:
         """Repeat the orders that agents have not confirmed, and send the acknowledgements that renew their leases."""
         cluster = self.cluster
+        # The `book` keeps track of the orders that each node is to get.
         for node in cluster.book.due(cluster.clock.now()):
             cluster.send_order(node)
         for node in cluster.book.overdue(cluster.clock.now()):
@@ -165,6 +171,7 @@ class Sweep:
         for job in list(cluster.jobs.values()):
             job.run_files.retry_failed_writes()
             job.series.save(cluster.clock.now(), over=job.state.over)
+        # Write those verdict.json files that are due.
         cluster.write_queue.verdicts(cluster.jobs.values())
 
     def _watch_jobs(self) -> None:
@@ -202,6 +209,7 @@ class Sweep:
             with self._lease_errors.job(job.id):
                 for node_entry in review_leases(self.cluster, job, quiet):
                     if node_entry.node not in job.journaled.silent:
+                        # Journal the job's latest step first, because the node's heartbeats are about to be lost.
                         self.cluster.record_progress(job)
                         self.cluster.emit(
                             job.id,
@@ -211,15 +219,18 @@ class Sweep:
     def _check_node(self, node_entry: NodeEntry, silence: float) -> None:
         """Tell a quiet node's jobs that it has disconnected (NodeGone), or that its lease has expired (NodeSilent)."""
         cluster = self.cluster
+        # `shares` has, for each node, the jobs that may use it.
         for job in [cluster.live[name] for name in cluster.shares.get(node_entry.node, ()) if name in cluster.live]:
             member = job.state.nodes.get(node_entry.node)
+            # `boot` identifies one start of the agent. The job may know this node from another start.
             if member is None or member.boot != node_entry.boot:
                 continue
             if silence - node_entry.renewed < job.spec.restart.lease_s:
                 continue  # the agent is stalled, but its shim is renewing the lease
 
-            closed_for = silence - node_entry.closed if node_entry.closed is not None else 0.0
-            if closed_for >= RETURN_S and node_entry.node in job.journaled.heard:
+            closed_for_s = silence - node_entry.closed if node_entry.closed is not None else 0.0
+            # NodeGone takes the node out of `journaled.heard`, so that it is emitted once.
+            if closed_for_s >= RETURN_S and node_entry.node in job.journaled.heard:
                 cluster.record_progress(job)
                 cluster.emit(
                     job.id,
@@ -263,6 +274,7 @@ class Sweep:
             for node in assigned
             if node not in {node_entry.node, *job.journaled.silent} and node in self.cluster.table.nodes
         ]
+        # Add to each node's silence how long it had gone without an acknowledgement when it last reported.
         quiet_times_s = [silence - other.heard + (other.report.quiet_s if other.report else 0.0) for other in others]
         lease_s = job.spec.restart.lease_s
         meaning = classify_silence(quiet_times_s, lease_s)
@@ -275,6 +287,7 @@ class Sweep:
             self._allocated_at = silence
             for job in self._workloads.abandoned_jobs(silence):
                 self.cluster.emit(job, Command("preempt", who="the coordinator, because all the job's pods are gone"))
+            # Mark the allocation as outdated, so that `schedule` computes it again.
             self.cluster.scheduler.touch()
         self.cluster.schedule()
 
@@ -289,17 +302,19 @@ class Sweep:
         job.series.sample(now, job.state.attempt, rows, metrics)
 
         if report is not None and is_current and job.state.stage is Stage.RUNNING:
+            # Either this attempt has a span in which its ranks stood still, or a hang is suspected.
             is_stalled = job.state.attempt in job.views.standstill.latest.spans or job.journaled.suspected is not None
             accounts = unpack_accounts(report.accounts).values()
             job.series.sample_saves(now, job.state.attempt, accounts, is_stalled=is_stalled)
 
+        # An attempt is `down` once its processes are gone from all nodes.
         if current is not None and not current.down and job.series.is_usage_due(now):
             table = self.cluster.table.nodes
             nodes = current.assignments
             stride = -(-len(nodes) // ALL_CHARTED_NODES)  # rounded up
-            spread = nodes[::stride]
+            charted_assignments = nodes[::stride]
             usage = []
-            for assignment in spread:
+            for assignment in charted_assignments:
                 node = table.get(assignment.node)
                 if node is not None and node.connected:
                     usage.append((node.vitals, assignment.devices, node.usage(job.id, current.number)))
@@ -313,6 +328,7 @@ class Sweep:
         if abs(jump_s) >= CLOCK_JUMP_S:
             self._booted_at = booted
             for job in self.cluster.live.values():
+                # `clock_from` is the wall-clock time from which max_duration counts.
                 job.clock_from += jump_s
                 job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart
             self.cluster.log.warning("system clock changed", why=f"it jumped by {jump_s:+.0f} s")
@@ -331,6 +347,7 @@ class Sweep:
 
         node_entry = self.cluster.table.nodes.get(current.nodes[0])
         if node_entry is not None and node_entry.connected:
+            # Evaluate the first node's last report again. With the time that has passed, it can give AttemptStarted.
             assigned = Assignment(current.number, current.nodes)
             for event in derive_events(
                 job.id, job.journaled, node_entry, self.cluster.table, assigned, self.cluster.clock.now()

@@ -88,6 +88,7 @@ SETTLED_S: Final = 3.0
 def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> None:
     """Check a job for hangs and stragglers. With `hurried`, large attempts are skipped."""
     current = job.state.current
+    # In the LEAVING stages, the ranks have been asked to save and stop. They can still hang on the way.
     if current is None or job.state.stage not in TRAINING | LEAVING:
         return
     if len(current.nodes) >= LARGE_NODES:
@@ -95,15 +96,16 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
             return
         job.watch.looked_at = cluster.clock.now()
 
-    by_node = cluster.table.rows(job.id, current.number, current.nodes)
-    if by_node is None or any(not cluster.table.nodes[node].connected for node in by_node):
+    rows_by_node = cluster.table.rows(job.id, current.number, current.nodes)
+    if rows_by_node is None or any(not cluster.table.nodes[node].connected for node in rows_by_node):
         return
 
     now = cluster.clock.now()
     watch = job.watch
-    rows = {row.rank: row for rows in by_node.values() for row in rows}
-    reports = [report for node in by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
+    rows = {row.rank: row for rows in rows_by_node.values() for row in rows}
+    reports = [report for node in rows_by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
+    # The ranks of an idle group may be waiting for work, so their time does not count as a stall.
     detector.is_idle = any(report.group_is_idle for report in reports)
     check_deadline(cluster, job, rows.values(), reports)
 
@@ -112,33 +114,49 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         _clear_suspicion(cluster, job, "some ranks have left the training step")
         return
 
-    nodes = {row.rank: node for node, rows in by_node.items() for row in rows}
+    node_of_rank = {row.rank: node for node, rows in rows_by_node.items() for row in rows}
     # On the silence clock, so that a stall of this process does not make every row look stale.
-    age = {rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in nodes.items()}
-    names = {rank: name for node in by_node for rank, name in cluster.table.nodes[node].phase_names(job.id).items()}
+    report_age_s = {
+        rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in node_of_rank.items()
+    }
+    phase_names = {
+        rank: name for node in rows_by_node for rank, name in cluster.table.nodes[node].phase_names(job.id).items()
+    }
     # Which collective each stalled rank has reached in each process group.
-    standings = {
-        rank: positions for node in by_node for rank, positions in cluster.table.nodes[node].standings(job.id).items()
+    positions_by_rank = {
+        rank: positions
+        for node in rows_by_node
+        for rank, positions in cluster.table.nodes[node].standings(job.id).items()
     }
     errors = _merge_by_rank(report.communicator_errors for report in reports)
     _update_detector(detector, job, reports)
 
-    events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings=standings, errors=errors)
-    # `detector.standing` is something else: the suspicion that has not been withdrawn.
+    events = detector.look(
+        rows,
+        now,
+        report_age_s,
+        node_of_rank,
+        current.resumed_step,
+        phase_names,
+        standings=positions_by_rank,
+        errors=errors,
+    )
+    # `detector.standing` is the suspicion that has not been withdrawn.
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
         full_event = event
         if isinstance(event, Suspected):
             has_paths = event.kind in KINDS_WITH_PATHS and not event.cleared
-            paths = find_paths(rows, standings, reports) if has_paths else []
+            paths = find_paths(rows, positions_by_rank, reports) if has_paths else []
             full_event = _with_context(job, event, reports, paths)
         if _is_new(job, full_event):
             cluster.emit(job.id, full_event)
 
     if detector.standing is None and now - watch.since >= SETTLED_S:
         _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
-    check_stragglers(cluster, job, rows, nodes, reports)
+    check_stragglers(cluster, job, rows, node_of_rank, reports)
+    # Store the durations that the detector has learned, so that a later detector can start from them.
     if watch.learning.due(now):
         watch.learning.save(detector.learned(), job.spec, now)
     _check_timeout_conflicts(cluster, job, reports)
@@ -171,6 +189,7 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
     describes the different ways that the ranks have taken through the script, for the kinds of hang that have them.
     """
     incident = job.state.open_incident
+    # Only the nodes that have already collected the stacks for this incident have current source lines.
     collected = [
         report for report in reports if incident and incident.suspicion and report.collected == incident.number
     ]
@@ -178,12 +197,13 @@ def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]
     loader_lines = {rank: line for report in collected for rank, line in report.loader_lines.items()}
     calls = {rank: call for report in collected for rank, call in report.source_calls.items()}
 
-    first = str(event.ranks[0])
+    first_suspect = str(event.ranks[0])
     return structs.replace(
         event,
-        where=None if event.on_device else lines.get(first),
+        # The host of a stalled GPU has run ahead, so its line says nothing about the stall.
+        where=None if event.on_device else lines.get(first_suspect),
         side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
-        loader_line=loader_lines.get(first),
+        loader_line=loader_lines.get(first_suspect),
         calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
         paths=add_source_lines(paths, _by_rank(lines), _by_rank(calls)),
         snapshot_step=min((report.memory.step if report.memory else 0 for report in reports), default=0),
@@ -213,6 +233,7 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
     now = cluster.clock.now()
     if watch.detector is None or watch.attempt != current.number or now - watch.looked_at >= FULL_CHECK_S:
         return False
+    # A stop has a new deadline, which only the full check examines.
     if find_new_deadline(job) is not None:
         return False
 
@@ -230,8 +251,8 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
         return False
     if watch.detector.is_well(summary.quiet_s, summary.step_s, summary.step):
         return True
-    warm = watch.detector.is_warming_up(summary.step) and summary.quiet_s < MOVING_S
-    return warm and now - watch.looked_at < WARMUP_CHECK_S
+    is_moving_in_warm_up = watch.detector.is_warming_up(summary.step) and summary.quiet_s < MOVING_S
+    return is_moving_in_warm_up and now - watch.looked_at < WARMUP_CHECK_S
 
 
 def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence[JobReport]) -> None:
@@ -240,9 +261,10 @@ def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence
     shortest = min((report.collective_timeout_s for report in reports if report.collective_timeout_s), default=0.0)
     if not shortest:
         return
-    before = job.watch.disorder
+    # `disorder` holds the text of this warning, or "". It is logged only when it first appears.
+    previous_warning = job.watch.disorder
     job.watch.disorder = check_collective_timeout(watchdog, job.watch.limits(watchdog), patience_s(job.state), shortest)
-    if job.watch.disorder and not before:
+    if job.watch.disorder and not previous_warning:
         job.log.warning("limits out of order", why=job.watch.disorder)
         job.run_files.remark(cluster.pipeline.committed_n, "limits out of order", why=job.watch.disorder)
 
@@ -251,16 +273,17 @@ def _is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     """Return whether the event is new. After a restart, the detector repeats what the journal has."""
     if isinstance(event, Suspended):
         return event.stopped != job.journaled.suspended
-    before = job.journaled.suspected
+    journaled = job.journaled.suspected
     if event.cleared:
-        return before is not None
-    if before is None:
+        return journaled is not None
+    if journaled is None:
         return True
 
-    if {path.where for path in before.paths} != {path.where for path in event.paths}:
+    # The texts and durations change with time, so only the substance is compared.
+    if {path.where for path in journaled.paths} != {path.where for path in event.paths}:
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    return any(getattr(before, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
+    return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
 
 
 def _clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:

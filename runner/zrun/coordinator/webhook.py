@@ -18,6 +18,7 @@ TRY_S: Final = 10.0
 KEEP_TRYING_S: Final = 3600.0
 LONGEST_PAUSE_S: Final = 60.0
 _ANSWER_SHOWN: Final = 200
+"""How many bytes of a refusal's body are kept as the error's text."""
 _JSON: Final = {"content-type": "application/json"}
 _COLOURS: Final = {
     "failed": "danger",
@@ -42,7 +43,10 @@ class DeliveryResult:
 
 
 def build_body(on: str, text: str, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Build the body: `text` followed by a table of facts, escaped so that it cannot mention a channel."""
+    """Build the body: `text` followed by a table of facts, escaped so that it cannot mention a channel.
+
+    `on` is the occasion, such as "hang", and selects the color.
+    """
     fields = [{"title": name, "value": _escape(str(value)), "short": True} for name, value in facts.items()]
     attachment = {"color": _COLOURS.get(on, "#888888"), "fallback": _escape(text), "fields": fields}
     return {"text": _escape(text), "attachments": [attachment]}
@@ -66,6 +70,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     import httpx2  # lazy: adds 50 ms to startup
     from tenacity import AsyncRetrying, retry_if_result, stop_after_delay
 
+    # Loading the certificates blocks, so a thread does it. Plain HTTP needs none.
     verify = await asyncio.to_thread(httpx2.create_ssl_context) if scheme == "https" else False
     content = json.dumps(body).encode()  # ASCII-escaped: rank output may not be valid UTF-8
     async with httpx2.AsyncClient(verify=verify, timeout=TRY_S, follow_redirects=False) as client:
@@ -73,6 +78,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
             retry=retry_if_result(lambda outcome: outcome.again),
             stop=stop_after_delay(KEEP_TRYING_S),
             wait=lambda state: _pause_s(state, first_pause_s),
+            # When the time is up, return the last result instead of raising.
             retry_error_callback=_last_result,
         )
         outcome: DeliveryResult = await retrying(_post, client, url, content)
@@ -94,6 +100,7 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
                 if len(body) >= _ANSWER_SHOWN:
                     break
 
+            # The three codes are Request Timeout, Too Early and Too Many Requests.
             is_transient = answer.status_code >= 500 or answer.status_code in {408, 425, 429}
             excerpt = body[:_ANSWER_SHOWN].decode("utf-8", "replace")
             return DeliveryResult(
@@ -122,6 +129,7 @@ def _last_result(state: "RetryCallState") -> DeliveryResult:
 
 
 def _seconds(text: str) -> float:
+    """Parse a Retry-After header. A date, or a number of more than five digits, gives 0."""
     return float(text) if text.isascii() and text.isdigit() and len(text) < 6 else 0.0
 
 

@@ -17,6 +17,7 @@ RESUME_STEP: Final = "ZRUN_RESUME_STEP"
 RUN_DIR: Final = "ZRUN_RUN_DIR"
 CHECKPOINT_DIR: Final = "ZRUN_CHECKPOINT_DIR"
 HEARTBEAT: Final = "ZRUN_DECK"
+"""The path of the rank's heartbeat block."""
 SEED: Final = "ZRUN_SEED"
 
 # Internal: passed from the agent to the bootstrap and Session.
@@ -61,7 +62,7 @@ INVITATION: Final = "ZRUN_INVITATION"
 INHERITED: Final = "ZRUN_INHERITED"
 """For the agent: JSON of what a script had set before it was started again as a job. Its ranks get these variables."""
 TASK: Final = "ZRUN_TASK"
-"""Set in a rank whose script srun would have started itself, and which so gets Slurm's warning signals."""
+"""Set in a rank whose script srun would have started directly. Such a script gets Slurm's warning signals."""
 TASK_FOLDERS: Final = "ZRUN_TASK_FOLDERS"
 """The file that lists what a task's first start has created (worker/command/task_folders.py)."""
 PLACE: Final = "ZRUN_PLACE"
@@ -92,6 +93,7 @@ HEALTH_COMMAND: Final = "ZRUN_HEALTH_COMMAND"
 ALIVE_FILE: Final = "ZRUN_ALIVE_FILE"
 """For the agent: a file that it writes every few seconds, for a scheduler's probes."""
 TORCH_INDEX: Final = "ZRUN_TORCH_INDEX"
+"""The package index from which `./zrun` installs torch."""
 EXIT_DIR: Final = "ZRUN_EXIT_DIR"
 """Where each task of srun leaves its exit code for the batch script."""
 SSH: Final = "ZRUN_SSH"
@@ -169,8 +171,9 @@ _MPI: Final = ("OMPI_", "PMIX_", "PRTE_")
 """Under an MPI launcher these describe the process that it started. Otherwise they are the user's settings."""
 _MPI_RANKS: Final = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK")
 _TUNING: Final = ("OMPI_MCA_", "PMIX_MCA_")
-"""Forwarded even under an MPI launcher if the job names them."""
+"""The prefixes of MPI's tuning options. If the job names one, it is forwarded even under an MPI launcher."""
 _ALLOCATION: Final = ("SLURM_", "SLURMD_", "SRUN_", "SBATCH_", "SALLOC_")
+"""The prefixes of the variables that describe a Slurm allocation, which would be wrong outside it."""
 _SCRIPT_INPUTS: Final = ("SLURM_ARRAY_", "SLURM_SUBMIT_DIR", "SLURM_TMPDIR")
 """Always forwarded. Without them, every task of a job array would train the script's default configuration."""
 
@@ -188,6 +191,7 @@ WORLD_SIZES: Final = (
 
 
 _VIEWED: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("variables", default=None)
+"""The variables that `viewed_as` has put in place of `os.environ`, if any."""
 
 
 @contextmanager
@@ -206,9 +210,12 @@ def get(name: str, default: str = "") -> str:
 
 
 def of_rank(name: str, default: str = "") -> str:
-    """The value that zrun has given one of torchrun's variables. An srun task has none of them, or its own."""
-    if place := get(PLACE):
-        return str(json.loads(place).get(name, default))
+    """Return the value that zrun has given this rank for one of torchrun's variables, such as RANK.
+
+    A script that srun starts must not see these variables, and may set its own. zrun's values are then in PLACE.
+    """
+    if hidden_variables := get(PLACE):
+        return str(json.loads(hidden_variables).get(name, default))
     return get(name, default)
 
 
@@ -278,7 +285,7 @@ def without_own(environment: Mapping[str, str]) -> dict[str, str]:
 def without_launchers(environment: Mapping[str, str], *, asked: bool = False) -> tuple[dict[str, str], list[str]]:
     """Remove what would contradict zrun's ranks, and return (environment, removed names).
 
-    `asked` means that the job names the variables.
+    Pass `asked` if the job has explicitly asked for these variables. MPI's tuning options are then kept.
     """
     foreign_prefixes: tuple[str, ...] = FOREIGN_PREFIXES
     if any(name in environment for name in _MPI_RANKS):

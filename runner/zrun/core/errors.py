@@ -14,14 +14,17 @@ class Exit(IntEnum):
 
     DONE = 0
     OWN_FAILURE = 1
+    """zrun itself has failed. A job that has failed gives FAILED."""
     WRONG_USE = 2
     UNREACHABLE = 3
     NOT_ALLOWED = 4
     FAILED = 100
     NOT_FINISHED = 101
+    """The command has stopped waiting, but the job has not ended."""
     NOT_FOUND = 102
     STOPPED = 103
     TIMED_OUT = 104
+    """The job has run out of time, as at its `max_duration`."""
     PREEMPTED = 105
     INTERRUPTED = 130
 
@@ -119,14 +122,14 @@ class DamagedError(CheckpointError):
 
 
 class UnreadableError(CheckpointError):
-    """The storage did not return something that a resume depends on. It ends the attempt, and nothing is given up."""
+    """The storage did not return something that a resume needs. The attempt ends, but no checkpoint is discarded."""
 
     def __init__(self, message: str, hint: str = "nothing is lost; try again later") -> None:
         super().__init__(message, hint)
 
 
 class LoadError(CheckpointError):
-    """A device or the script's code has raised while a state was loaded, which proves no damage."""
+    """A device or the script's code has raised while a state was loaded. The checkpoint itself may be intact."""
 
 
 class BadLossError(ZrunError):

@@ -20,6 +20,7 @@ class Script(Flag):
     PROGRAM = auto()
     """It saves when zrun asks: torchtitan, Megatron-LM, or a loop with a save adapter."""
     PLAIN = auto()
+    """A loop of the script's own, whose steps zrun sees."""
     UNWATCHED = auto()
     """zrun sees no step of it."""
     SEALED = auto()
@@ -49,9 +50,10 @@ class Effect:
 
 
 ALWAYS: Final = Effect(~Script(0))
+"""Has an effect on every kind, since `~Script(0)` sets all flags."""
 _WITH_STEPS: Final = Effect(~Script.UNWATCHED)
 _WITH_STATE: Final = Effect(Script.SESSION | Script.TRAINER | Script.CAPTURED)
-"""zrun saves the state of these."""
+"""Has an effect on the kinds of script whose state zrun saves."""
 
 _FOR_ANY_SCRIPT: Final = """
     version name nodes nproc_per_node run workdir setup env secrets python launcher once_per_node numa_binding seed
@@ -108,7 +110,7 @@ def name_kinds(kinds: Script) -> str:
 
 
 def find_warnings(entries: list[str], kinds: Script) -> list[str]:
-    """Return one warning for each of the `entries` that has no effect on a script of these `kinds`."""
+    """Return a warning for each of the `entries`, which are keys of EFFECTS, that does nothing for these `kinds`."""
     effects = {entry: EFFECTS.get(entry, ALWAYS) for entry in entries}  # a newer agent may know more entries
     return [
         f"{entry} has no effect on this script, because it needs {name_kinds(effect.on)}"

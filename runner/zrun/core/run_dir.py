@@ -12,6 +12,8 @@ LEFT_OUT_MODULES: Final = "modules-left-out.txt"
 """In a node's directory: the packages that a standby must not import. Written by the agent."""
 OWN_SAVE_REQUEST: Final = "own-save-request"
 """An empty file in the run directory, which says that zrun itself has asked for the next save."""
+
+# The names of files that instruct a *standby*, a process that imports ahead in order to become a rank quickly.
 WANTED: Final = "wanted"
 """Tells a standby not to yield to other work."""
 NO_PRELOAD: Final = "no-preload"
@@ -51,7 +53,7 @@ class RunFolder:
 
     @property
     def unasked(self) -> Path:
-        """A launch that continues the run by itself creates it. A rank writes into it which settings have changed."""
+        """Exists if a launch has continued this run without being asked to. A rank lists changed settings in it."""
         return self.root / "continued-unasked"
 
     @property
@@ -60,7 +62,7 @@ class RunFolder:
         return self.root / "audit"
 
     def result_mark(self, file: str) -> Path:
-        """Exists if some rank has written `file`, which is then a result and not a setting. It holds that path."""
+        """The marker that some rank has written `file`, which is then no setting. It contains the path of `file`."""
         return self.audit / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     def step_records(self, attempt: int) -> Path:

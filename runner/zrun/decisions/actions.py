@@ -14,7 +14,7 @@ from zrun.wire.order import JobOrder
 
 @dataclass(frozen=True, slots=True)
 class SendDesiredState:
-    """Send the desired state to incarnation `boot` of a node's agent, repeatedly until its report matches."""
+    """Send the desired state to a node's agent until its report matches. `boot` identifies one start of that agent."""
 
     node: str
     boot: str
@@ -33,7 +33,7 @@ class PublishState:
 
 @dataclass(frozen=True, slots=True)
 class OpenIncident:
-    """Start collecting evidence in incidents/NNNN. With `suspicion`, the attempt has not been ended."""
+    """Start collecting evidence in incidents/NNNN. With `suspicion`, a hang is suspected but the attempt still runs."""
 
     number: int
     attempt: int
@@ -90,7 +90,7 @@ class RecordNodeFault:
 
 @dataclass(frozen=True, slots=True)
 class StrikeNode:
-    """Count an incident toward a node's quarantine. With `hardware`, the quarantine starts at once."""
+    """Count an incident toward a node's quarantine, which keeps jobs off it. With `hardware`, that starts at once."""
 
     node: str
     why: str

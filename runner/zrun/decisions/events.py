@@ -43,6 +43,7 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
 
     node: str
     boot: str
+    """Identifies one start of the node's agent."""
     doing: Doing
     attempt: int
     seen: int
@@ -51,6 +52,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """False while more evidence of a failure is expected from the node."""
     collected: int = 0
     """The newest incident whose evidence the node has put on disk."""
+
+    # Stopping and preemption
     stopped_at: int | None = None
     """The step at which all its ranks have obeyed a stop request."""
     saved_at: int | None = None
@@ -59,6 +62,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     leaving_in_s: float | None = None
     """The time that the node has left, if it has been told to shut down."""
     leaving_why: str = ""
+
+    # The node's processes
     step: int = 0
     """The smallest completed step of the node's ranks in `attempt`."""
     ranks: int = 0
@@ -69,6 +74,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """Descriptions of the job's processes that cannot be killed (state D)."""
     swept: tuple[str, ...] = ()
     """Descriptions of what dead processes of `attempt` left behind outside its directories."""
+
+    # Its addresses and resources
     address: str = ""
     peer_port: int = 0
     master_port: int = 0
@@ -77,6 +84,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """The GPUs that the job may use on the node; None means all."""
     labels: dict[str, str] = {}
     networks: dict[str, str] = {}
+
+    # Its answers, saved state and other observations
     common: CommonAnswer | None = None
     """Its answer to the proposal of a step at which all nodes stop or save."""
     hardware_problem: str = ""
@@ -92,7 +101,7 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     restored: tuple[int, str] | None = None
     """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
     near_memory_limit: int = 0
-    """The memory limit of the node's container, in bytes, if it is near and an OOM kill would take the agent too."""
+    """The container's memory limit in bytes, if its use is near that and an OOM kill would take the agent too."""
     host: str = ""
     """As in NodeReport."""
 
@@ -141,6 +150,7 @@ class AttemptStarted(_Event, frozen=True, tag="AttemptStarted"):
     resumed_step: int | None
     resumed_from: str | None = None
     skipped: list[dict[str, str]] = []
+    """The checkpoints that the resume has passed over, each as {"path": ..., "reason": ...}."""
     resumed_tier: str = ""
     """`disk`, `memory` or `peer`. Empty, as in older journals, means disk."""
     verified: bool | None = None
@@ -167,8 +177,10 @@ class CheckpointCommitted(_Event, frozen=True, tag="CheckpointCommitted"):
     path: str
     bytes: int
     seconds: float = 0.0
+    """The time from the request until the checkpoint was durable."""
     tier: str = "disk"
     blocked_s: float = 0.0
+    """How long copying the state has held up the training."""
 
 
 class ScriptSaved(_Event, frozen=True, tag="ScriptSaved"):
@@ -245,15 +257,20 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     attempt: int
     ranks: list[int]
     kind: str
+    """The kind of hang, such as `stopped`, `early-exit` or `gil-held`."""
     provable: bool
     roll_call: str
     """The summary for the user: `3 of 4 ranks in all_reduce #17; rank 2 missing`."""
     because: list[str]
+
+    # Where the job has stalled
     step: int | None = None
     batch: str | None = None
     collective: str | None = None
     where: str | None = None
     node: str | None = None
+
+    # How certain and how urgent the suspicion is
     cleared: bool = False
     blind_s: float = 0.0
     """Seconds without progress when the event was emitted."""
@@ -275,6 +292,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
     own_code: bool = False
     """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
+
+    # Further places for the report
     sides: list[int] = []
     """In a deadlock or mismatch, one rank of each party."""
     side_lines: dict[int, str] = {}
@@ -367,16 +386,21 @@ class NodeCleared(_Event, frozen=True, tag="NodeCleared"):
 
 
 class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
-    """The node check for an incident, or with 0 the one before the start, has finished. See `CheckVerdict`."""
+    """A node check has finished. `incident` is the incident that caused it, or 0 for the check before the start.
+
+    `faulty`, `set_aside`, `unclear` and `slow` map nodes to descriptions of their problems.
+    """
 
     incident: int
     summary: str
     faulty: dict[str, str] = {}
     links: list[tuple[str, str]] = []
+    """The pairs of nodes that failed together, although each passed with another partner."""
     set_aside: dict[str, str] = {}
     """Replaceable nodes whose test was overdue when the check ended. They are not known to be faulty."""
     unclear: dict[str, str] = {}
     bandwidths: list[tuple[str, str, int]] = []
+    """Each measured pair of nodes, with its bytes per second."""
     slow: dict[str, str] = {}
 
 

@@ -37,9 +37,9 @@ HEADERS: Final = {
     "x-frame-options": "DENY",
 }
 STILL_AUTHORIZED: Final = "zrun.still_known"
-"""Scope key of a callable that returns whether the request's credential is still valid. Streams must check it."""
+"""The key, in ASGI's scope, of a function that tells whether the credential is still valid. Streams must call it."""
 GRANT: Final = "zrun.grant"
-"""Scope key of the request's Grant, if it was needed. Join tokens and node credentials have none."""
+"""The key, in ASGI's scope, of the request's Grant. Open paths, join tokens and node credentials have none."""
 _TO_LOGIN: Final = (
     "<!doctype html><meta http-equiv=refresh content='0;url=/login'><title>zrun</title><a href='/login'>Log in</a>"
 )
@@ -73,6 +73,7 @@ class AuthMiddleware:
         self.accepts_agent_token: Callable[[str], bool] = lambda _token: False
         """Recognizes tokens that are valid only for the agent endpoint, which then checks the node name."""
         self.on_reject: Callable[[str], None] = lambda _path: None
+        """Is called with the path of each request that lacks a valid credential."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in {"http", "websocket"}:
@@ -98,6 +99,7 @@ class AuthMiddleware:
 
         method = scope.get("method", "GET")
         grant, by_cookie = self._authenticate(headers)
+        # A browser may attach the cookie to a request that another page makes, so a cookie needs proof of origin.
         if method not in {"GET", "HEAD"} and not _is_same_origin(headers, needed=by_cookie):
             return JSONResponse({"error": "cross-origin requests are not allowed"}, 403)
 
@@ -119,9 +121,10 @@ class AuthMiddleware:
         self.on_reject(scope["path"])
         if "authorization" in headers:
             peer = scope["client"][0] if scope.get("client") else ""
-            wait = self._wrong.record_failure(peer, f"wrong token for {scope['path'][:100]}")
-            if wait:
-                return rate_limit_response(wait)
+            # The wait is 0 while this address is below the limit.
+            wait_s = self._wrong.record_failure(peer, f"wrong token for {scope['path'][:100]}")
+            if wait_s:
+                return rate_limit_response(wait_s)
         elif scope.get("method") == "GET" and "text/html" in headers.get("accept", ""):
             return HTMLResponse(_TO_LOGIN, 401, {"www-authenticate": "Bearer"})
         hint = "send Authorization: Bearer TOKEN (see the file `token` in the run directory)"
@@ -204,6 +207,7 @@ def _with_headers(send: Send) -> Send:
 
 
 async def _deny_socket(refusal: Response, scope: Scope, receive: Receive, send: Send) -> None:
+    """Refuse a WebSocket with the HTTP response, if the server can, or else with code 1008 (policy violation)."""
     if "websocket.http.response" in scope.get("extensions", {}):
         await refusal(scope, receive, adapt_send_for_websocket(send))
     else:

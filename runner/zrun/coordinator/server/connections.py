@@ -13,6 +13,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 REQUEST_WITHIN_S: Final = 20.0
 """Time allowed from connecting, or from a request's first byte, to its last byte."""
 LARGEST_HEAD: Final = 64 << 10
+"""The limit, in bytes, for a request's first line and headers together."""
 MAX_INCOMPLETE: Final = 2000
 _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 
@@ -25,6 +26,7 @@ class IncompleteRequests:
         self._open: OrderedDict[LimitedHttp, None] = OrderedDict()
 
     def begins(self, connection: "LimitedHttp") -> None:
+        """Record that a request has begun. If too many are then incomplete, abort the oldest one's connection."""
         self._open[connection] = None
         self._open.move_to_end(connection)
         if len(self._open) > self._most:
@@ -73,7 +75,8 @@ class LimitedHttp(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         super().on_headers_complete()
-        self._header_bytes = -(1 << 62)  # what follows is a body, which has limits of its own
+        # What follows is a body, which has limits of its own. From so far below 0, it cannot reach LARGEST_HEAD.
+        self._header_bytes = -(1 << 62)
 
     def on_message_complete(self) -> None:
         self._cancel_timeout()

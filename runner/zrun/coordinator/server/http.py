@@ -60,7 +60,11 @@ class Certificate:
 
 
 class Listener:
-    """Listens from construction until `close()`. Clients wait in the backlog until a server runs."""
+    """Listens from construction until `close()`. Clients wait in the backlog until a server runs.
+
+    `tls` has the files of the certificate and its key. Without them, only a loopback `host` is accepted, unless
+    `plain_http` is set. `aliases` are other names or addresses under which clients reach this host.
+    """
 
     def __init__(
         self,
@@ -86,6 +90,7 @@ class Listener:
         self._token_file = token_file
         self.token = read_token(token_file)
         self.keys = Keys(self.token)
+        """Verifies the credentials of requests."""
         self._socket = bind(host, port)
 
     @property
@@ -94,6 +99,7 @@ class Listener:
         return f"{scheme}://{_url_host(self.host, self.aliases)}:{self._socket.getsockname()[1]}"
 
     def server(self, app: ASGIApp) -> "Server":
+        """Return a server for `app` on this socket. This also raises the process's limit of open files."""
         # No pings from here: agents report every second and ping for themselves, and ten thousand timers cost more
         # than the reports do.
         return Server(
@@ -106,6 +112,7 @@ class Listener:
                 log_config=None,
                 access_log=False,
                 ws_per_message_deflate=False,
+                # The largest frame that an agent may send.
                 ws_max_size=LARGEST_UP,
                 ws_ping_interval=None,
                 server_header=False,
@@ -154,6 +161,7 @@ class Server(uvicorn.Server):
     def __init__(self, config: uvicorn.Config, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(config)
         self.up = asyncio.Event()
+        """Is set once the server accepts connections."""
         self._listening = listening
         self._tls = tls
 
@@ -214,9 +222,9 @@ def fingerprint_token(token: str) -> str:
 
 
 def _url_host(host: str, aliases: tuple[str, ...]) -> str:
-    """A server on all addresses goes by an alias that is an address, or else by the host's name."""
-    numeric = (alias for alias in aliases if ":" in alias or alias.replace(".", "").isdigit())
-    name = next(numeric, socket.gethostname()) if host in ("0.0.0.0", "::") else host  # noqa: S104 - shown only
+    """Return the host for the server's URL. For 0.0.0.0 or ::, that is an alias that is an IP, or the host's name."""
+    ip_aliases = (alias for alias in aliases if ":" in alias or alias.replace(".", "").isdigit())
+    name = next(ip_aliases, socket.gethostname()) if host in ("0.0.0.0", "::") else host  # noqa: S104 - shown only
     return f"[{name}]" if ":" in name else name
 
 
@@ -233,6 +241,7 @@ def select_http_protocol(open_files: int, log: FilteringBoundLogger) -> Any:
             why=f"{error}; install an older uvicorn or run the coordinator behind a proxy",
         )
         return "h11"
+    # Incomplete requests may take a quarter of the descriptors, which leaves the rest for agents and files.
     return partial(LimitedHttp, IncompleteRequests(min(MAX_INCOMPLETE, max(10, open_files // 4))))
 
 

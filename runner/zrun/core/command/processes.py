@@ -34,6 +34,7 @@ JOIN_S: Final = 120.0
 """How long the script's processes get to form a group, before zrun warns that it does not watch them."""
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
 _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})
+"""Programs that run their arguments on another machine or in a container."""
 _OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.")
 _RANK_VARIABLES: Final = (b"LOCAL_RANK", b"WORLD_SIZE", b"MASTER_PORT", b"TORCHELASTIC_RUN_ID")
 _LOOK_EVERY_S: Final = 1.0
@@ -44,6 +45,7 @@ _POLL_S: Final = 0.02
 
 def await_launches(folder: CommandFolder) -> None:
     """Wait for the jobs below the command, and for launchers that it has left running in the background."""
+    # `ended()` has an exit status once the command is to end. A launcher that has no job yet is then not awaited.
     while folder.running() or (folder.ended() is None and is_launching()):
         time.sleep(_POLL_S)
 
@@ -83,9 +85,10 @@ def status_after(number: int) -> int:
 
 def close_launches(folder: CommandFolder, status: int) -> None:
     """Leave the command's exit status beside the record of each launch. It tells the next command whether to resume."""
-    for record in folder.notes("records"):
+    # Each launch has noted the path of its record file in the command's folder.
+    for record_path in folder.notes("records"):
         with suppress(OSError):  # the script may have deleted the run directory
-            atomic_files.write_bytes(Path(record).with_suffix(".status"), str(int(status)).encode())
+            atomic_files.write_bytes(Path(record_path).with_suffix(".status"), str(int(status)).encode())
 
 
 # Warnings of processes that train unwatched
@@ -125,6 +128,7 @@ class Escapes:
                 self._warn(text)
 
     def _is_rank(self, pid: int) -> bool:
+        """Whether a launcher has given the process rank variables of its own."""
         variables = procfs.environ(pid)
         values = [variables.get(name, b"") for name in _RANK_VARIABLES]
         local_rank, world_size, *_ = values
@@ -135,6 +139,7 @@ class Escapes:
         variables = procfs.environ(pid)
         *_, own_run_id = self._own
         is_of_torchrun = variables.get(b"TORCHELASTIC_RUN_ID", b"") not in (b"", own_run_id)
+        # The variable INVITATION marks a process that a job's script has started.
         return os.fsencode(env.INVITATION) in variables and not is_of_torchrun
 
     def _shown_words(self, pid: int) -> list[str]:
@@ -158,16 +163,20 @@ class Escapes:
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
-            ranks = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
+            rank_count = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
             script = shlex.join(word for word in words[1:] if word != "-u")
             return (
                 "a launcher has started ranks out of zrun's sight, so they are not watched; to have them watched, run "
-                f"this in its place: zrun --nproc-per-node {ranks} {script}"
+                f"this in its place: zrun --nproc-per-node {rank_count} {script}"
             )
 
         # The upper bound keeps the memory map from being read at every later scan.
-        is_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
-        if is_long and "libtorch" in procfs.read_or_empty(PROC / str(stat.pid) / "maps") and not _has_job(stat.pid):
+        has_just_become_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
+        if (
+            has_just_become_long
+            and "libtorch" in procfs.read_or_empty(PROC / str(stat.pid) / "maps")
+            and not _has_job(stat.pid)
+        ):
             return f"this stage has no launcher, so it is not watched; if it trains, put zrun in front of it: {line}"
         return ""
 
@@ -187,7 +196,8 @@ def _has_job(pid: int) -> bool:
 def _is_zrun(pid: int) -> bool:
     """Whether the process runs one of zrun's modules, after any number of the interpreter's options."""
     modules = [module for option, module in pairwise(_words(pid)) if option == "-m"]
-    if "zrun.worker" in modules and os.fsencode(env.ADDED_RANK) in procfs.environ(pid):  # and not a fork of the script
+    # A fork of the script has this command line too. ADDED_RANK marks a real rank, which rank 0 has started.
+    if "zrun.worker" in modules and os.fsencode(env.ADDED_RANK) in procfs.environ(pid):
         return True
     return any(module.startswith(_OWN_MODULES) for module in modules)
 

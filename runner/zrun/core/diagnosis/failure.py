@@ -69,6 +69,8 @@ class Failure:
     node: str
     kind: FailureKind
     at: float
+
+    # How the process ended
     exit_code: int | None = None
     signal: str | None = None
     exception: str | None = None
@@ -78,11 +80,15 @@ class Failure:
     """file:line of the innermost frame of the user's own code."""
     traceback: str | None = None
     """The whole chain, root first."""
+
+    # What the rank was doing
     step: int | None = None
     batch: str | None = None
     phase: str | None = None
     collective: str | None = None
     """For example `all_reduce #17`, if the rank was inside one."""
+
+    # Its process and its node's resources
     pid: int | None = None
     peak_rss_bytes: int | None = None
     """The highest resident memory observed."""
@@ -90,12 +96,17 @@ class Failure:
     """The limit of the rank's cgroup."""
     full_disks: list[str] = field(default_factory=list)
     """Descriptions of the full file systems among those for the run, checkpoints and shared memory."""
+
+    # Further evidence, and the classification
     noticed: str | None = None
     """`had caught ValueError: bad sample (data.py:10)`: an exception of this step that need not have ended the rank."""
     last_lines: list[str] = field(default_factory=list)
+    """The end of the rank's output."""
     code: str = ""
     """An ErrorCode, or the value of `kind` if none applies. If omitted, it is derived here and then stored with the
     failure, so that later changes to the classification cannot affect a replay."""
+
+    # Details that only some kinds of failure have
     failed_ranks: list[int] = field(default_factory=list)
     """The ranks that caused an error that is raised on every rank."""
     changed_keys: list[str] = field(default_factory=list)
@@ -116,10 +127,12 @@ class Failure:
     open_files_limit: int | None = None
     """Set if the error is one of those that a lack of file descriptors causes."""
     completed_step: int | None = None
-    """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
+    """The rank's last completed step, if it failed outside its steps. Otherwise the last completed is `step` - 1."""
     outage: str | None = None
     """What the script could not reach, if its exceptions show that: storage, server or timeout."""
     measurements: Measurements = field(default_factory=Measurements)
+
+    # The position in the data and in the steps
     step_data: str | None = None
     """Set if Trainer or Lightning raised in a step that zrun can skip: `samples 4, 5` or `batch 7 of the stream`."""
     data: BatchContents | None = None
@@ -164,6 +177,7 @@ class Failure:
         """Whether the batch that the host was processing is a plausible cause."""
         if self.growth is not None:
             return False
+        # A device error points to this batch only if no earlier step's kernels can have caused it.
         if self.step_range is not None:
             return self.step_range[0] == self.step
         return self.code not in DEVICE_CODES and self.code != ErrorCode.RESUME_RISK
@@ -175,11 +189,11 @@ class Failure:
     @classmethod
     def from_dict(cls, value: dict[str, Any]) -> "Failure":
         """Ignores unknown keys. Raises KeyError, ValueError or TypeError for invalid input."""
-        known = {declared.name: value[declared.name] for declared in fields(cls) if declared.name in value}
-        known["kind"] = FailureKind(known["kind"])
-        if known.get("growth") is not None:
-            known["growth"] = Growth.from_dict(known["growth"])
-        return cls(**known)
+        arguments = {declared.name: value[declared.name] for declared in fields(cls) if declared.name in value}
+        arguments["kind"] = FailureKind(arguments["kind"])
+        if arguments.get("growth") is not None:
+            arguments["growth"] = Growth.from_dict(arguments["growth"])
+        return cls(**arguments)
 
     def _reason_for_aborted_communicator(self) -> str:
         """A collective on an aborted communicator raises without the cause, which the watchdog has logged earlier."""
@@ -230,13 +244,14 @@ class Failure:
 
     def _describe_batch(self) -> str | None:
         """Name the batch, unless it is left over from a completed step. An evaluation's own batch is named."""
+        # An evaluation's own batch is recognized by its id, which is derived from its content.
         is_evaluated = self.phase == "eval" and names_content(self.batch or "")
         if not self.batch or (self.after_step and not is_evaluated):
             return None
         return f"batch {self.batch}"
 
     def _describe_sample(self) -> str:
-        """Batches list the loader's indices, and the quarantine those of the dataset inside a Subset. Give both."""
+        """Name the sample. Under a Subset, give both its index in the loader and that in the underlying dataset."""
         read = self.failed_read
         if read is None or str(read["index"]) == self.sample:
             return f"sample {self.sample}"

@@ -18,7 +18,7 @@ _CONTEXT_BYTES: Final = 2 << 30
 _OTHERS_SHARE: Final = 0.1
 _CACHED_SHARE: Final = 0.05
 _LEAK_SHARE: Final = 0.02
-"""Below these shares of the capacity, an amount is found on any full GPU."""
+"""Other processes, the cache and growth are not blamed below these shares of the capacity, which are ordinary."""
 _LEAK_SHARE_OF_ROOM: Final = 1 / 3
 """Growth is blamed only if it has taken this share of the memory that the first steps left free."""
 _FAR_LARGER: Final = 1.25
@@ -73,6 +73,7 @@ def parse_figures(message: str) -> GpuFigures | None:
     """Return None unless the error comes from torch's caching allocator."""
 
     def find(pattern: str) -> int | None:
+        """Return the bytes at the place of `{}` in the pattern, as in `Tried to allocate 2.00 GiB`."""
         match = re.search(pattern.format(_SIZE), message)
         return int(float(match[1]) * _UNITS[match[2]]) if match else None
 
@@ -108,11 +109,11 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
     """
     capacity = min(figures.total, figures.allowed or figures.total)
     if steps is not None:
-        room = capacity - figures.others - steps["early_peak"]
+        early_room = capacity - figures.others - steps["early_peak"]
         growth = steps["resting"] - steps["early_resting"]
-        if growth >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * room):
+        if growth >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * early_room):
             return {Filler.GROWTH}
-        # The rest of such a step would hardly have fitted, whatever else takes room.
+        # So large a step would hardly fit even without other processes and fragmentation, so neither is named.
         if figures.needed >= _FAR_LARGER * steps["peak"]:
             return {Filler.LARGER_STEP}
 
@@ -124,6 +125,7 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
     if fits_without_others and figures.others >= _OTHERS_SHARE * figures.total:
         fillers.add(Filler.OTHER_PROCESS)
 
+    # What torch could still get from the driver, within the process's own limit.
     unreserved = min(figures.free, capacity - figures.allocated - figures.cached)
     fits_with_cache = figures.requested <= unreserved + figures.cached
     if fits_with_cache and figures.cached >= _CACHED_SHARE * capacity:

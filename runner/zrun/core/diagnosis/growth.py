@@ -35,6 +35,7 @@ _NAMES: Final = {
     Resource.MAPPINGS: "number of memory mappings",
 }
 _COUNTED: Final = frozenset({Resource.OPEN_FILES, Resource.MAPPINGS})
+"""The resources that are measured as a count. The others are measured in bytes."""
 _OWNERS: Final = {Role.RANK: "", Role.LOADER: "the loader workers of ", Role.CHILD: "the child processes of "}
 _KEPT_BATCHES: Final = "tensors kept from a DataLoader's workers (keep a .clone() instead)"
 _SUSPECTS: Final = {
@@ -73,7 +74,7 @@ class Growth:
     """The growth per second, in bytes or as a count. For a shared resource, it covers all of the node's ranks."""
     lasted_s: float
     room: int
-    """What was left at the end."""
+    """How much was left below the limit at the last measurement."""
     limit: int
     limit_name: str
     """Where the limit comes from, such as `ulimit -n`."""
@@ -88,11 +89,11 @@ class Growth:
     @classmethod
     def from_dict(cls, value: dict[str, Any]) -> "Growth":
         """Raises KeyError, ValueError or TypeError for invalid input."""
-        known = {name: value[name] for name in cls.__dataclass_fields__ if name in value}
-        known["resource"] = Resource(known["resource"])
-        known["role"] = Role(known["role"])
-        known["ranks"] = tuple(known["ranks"])
-        return cls(**known)
+        arguments = {name: value[name] for name in cls.__dataclass_fields__ if name in value}
+        arguments["resource"] = Resource(arguments["resource"])
+        arguments["role"] = Role(arguments["role"])
+        arguments["ranks"] = tuple(arguments["ranks"])
+        return cls(**arguments)
 
     @property
     def left_s(self) -> float:
@@ -127,9 +128,9 @@ class Growth:
 
     def _rate(self) -> str:
         """Use the shortest unit of time in which the amount is worth reading."""
-        least = 10 if self.resource in _COUNTED else 1 << 20
+        readable_amount = 10 if self.resource in _COUNTED else 1 << 20
         for unit, seconds in (("second", 1), ("minute", 60)):
-            if self.per_s * seconds >= least:
+            if self.per_s * seconds >= readable_amount:
                 return f"{self._amount(self.per_s * seconds)} per {unit}"
         return f"{self._amount(self.per_s * 3600)} per hour"
 

@@ -25,6 +25,7 @@ _SPIED: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\
 """A frame in a dump of py-spy."""
 _INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _TORCH_FOLDER: Final = re.compile(r"(?<![^/])torch/")
+"""Matches a whole path component, so not the end of `pytorch/`."""
 
 
 @cache
@@ -46,8 +47,10 @@ class UserCode:
 
         Between a user directory and the standard library, the longer match wins. Unknown paths count as user code.
         """
+        # Code without a file has a name such as <string> or <frozen runpy>.
         if file.startswith(("<", *self.ours)) or any(part in file for part in _NEVER) or self._path_in_torch(file):
             return False
+        # For example, the user's /project/ may contain /project/conda/lib/python3.12/, whose files are not theirs.
         match = _LIBRARY.match(file)
         library_length = max(len(match[0]) if match else 0, _longest(file, _STDLIB))
         return library_length == 0 or _longest(file, self.own) > library_length
@@ -111,9 +114,9 @@ def _main_thread(text: str) -> str:
     """Return the part of a dump that shows the crashed thread, or else the main thread."""
     starts = [match.start() for match in _THREAD.finditer(text)]
     threads = [text[start:end] for start, end in zip(starts, [*starts[1:], len(text)], strict=False)] or [text]
-    mark = "Current thread" if text.startswith("Fatal Python error") else '"MainThread"'
+    wanted_heading = "Current thread" if text.startswith("Fatal Python error") else '"MainThread"'
     # faulthandler does not label the main thread, but prints it last.
-    return next((thread for thread in threads if mark in thread.partition("\n")[0]), threads[-1])
+    return next((thread for thread in threads if wanted_heading in thread.partition("\n")[0]), threads[-1])
 
 
 def _longest(file: str, folders: Iterable[str]) -> int:

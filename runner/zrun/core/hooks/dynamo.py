@@ -46,12 +46,14 @@ _swap_callback: Callable[[Any], Any] = _nothing
 """Sets Dynamo's callback for new frames, and returns the previous one. None turns Dynamo off."""
 _skip_code: Callable[[CodeType], None] = _nothing
 _skipped: set[CodeType] = set()
+"""The code of all `skipped` functions, so that `connect` can mark those that were defined before torch's import."""
 
 
 def connect() -> None:
     """Start using torch if it has been imported. This does not import Dynamo itself, which takes a second."""
     global is_tracing, _swap_callback, _skip_code  # noqa: PLW0603 - Dynamo must see torch's own function
     torch: Any = sys.modules.get("torch")
+    # Return if this has been done already, or if torch's import has not got far enough.
     if is_tracing is not _nothing or not hasattr(torch, "compiler"):
         return
 
@@ -59,6 +61,7 @@ def connect() -> None:
     if hasattr(eval_frame, "skip_code"):  # torch 2.6
         _skip_code = eval_frame.skip_code
     else:
+        # Skip the frame itself, and treat the frames that it calls as usual.
         strategy = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, eval_frame._FrameAction.DEFAULT)  # noqa: SLF001
         _skip_code = lambda code: eval_frame.set_code_exec_strategy(code, strategy)  # noqa: E731
 
@@ -101,6 +104,7 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
         if is_tracing():
             return original(*args, **kwargs)
         callback = _swap_callback(None)
+        # In eager code, Dynamo was not on, so there is nothing to turn on again.
         if callback is None:
             return around(original, *args, **kwargs)
         try:
@@ -130,7 +134,8 @@ def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard
         callback = _swap_callback(None)
         try:
             observation = observer(*args, **kwargs)
-            if observation is not None and next(observation, True):  # it has returned before its yield
+            # The yield gives None. So True, the default, means that the generator has returned without yielding.
+            if observation is not None and next(observation, True):
                 observation = None
         except Exception as failure:
             observation = None

@@ -32,19 +32,22 @@ _VARIABLES: Final = {BEFORE_STEP: "_before", AFTER_STEP: "_after"}
 _before: object = None
 _after: object = None
 _compiled = False
+"""Whether Dynamo has traced any optimizer's step in this process."""
 _errors: list[BaseException] = []
 _AFTER_CLOSURE: Final = "after the closure"
-"""Listeners of BEFORE_STEP that wait for a closure, because the forward and backward pass precede the update."""
+"""The key of those listeners of BEFORE_STEP that wait until the step's closure has run forward and backward."""
 _listeners: dict[str, list[Listener]] = {_AFTER_CLOSURE: []}
 _diversion: list[Callable[[str, object], object]] = []
+"""Holds the function that was given to `divert`, if any."""
 
 
 def listen(
     side: str, register: Callable[[Any], object], listener: Listener, *, after_closure: bool = False
 ) -> Callable[[], None]:
-    """Add a listener to BEFORE_STEP or AFTER_STEP, whose function is `register`. Returns a function that removes it.
+    """Add a listener to the `side` BEFORE_STEP or AFTER_STEP, and return a function that removes it.
 
-    With `after_closure`, a step that is given `closure=` calls the listener whenever that has returned.
+    `register` is torch's function for adding a global hook to that side. With `after_closure`, a step that is given
+    `closure=` calls the listener each time that the closure has returned.
     """
     if side not in _listeners:
         _listeners[side] = []
@@ -84,9 +87,11 @@ def _before_step(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any
         raise _errors.pop()
     if dynamo.is_tracing():
         _note_compiled()
+        # After each run of the graph, this assignment frees the trigger, which calls the listeners.
         _before = optimizer
     elif _listeners[_AFTER_CLOSURE] and callable(kwargs.get("closure")):
         notify(BEFORE_STEP, optimizer, closure_follows=True)
+        # torch calls the step with the arguments that this hook returns.
         return args, kwargs | {"closure": _then_notify(kwargs["closure"], optimizer)}
     else:
         notify(BEFORE_STEP, optimizer)
@@ -121,6 +126,7 @@ def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> No
     """Call the listeners of one side."""
     if _diversion and any(take(side, optimizer) for take in _diversion):
         return
+    # If no closure will call the listeners that wait for one, they are called now.
     closure_listeners = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()
     for listener in (*_listeners[side], *closure_listeners):
         listener(optimizer)
@@ -153,6 +159,7 @@ class _Trigger:
 
 @dynamo.hidden
 def _after_graph(side: str, optimizer: object) -> None:
+    """Put a new trigger in place for the next step, and call the listeners."""
     globals()[_VARIABLES[side]] = _Trigger(side)
     try:
         notify(side, optimizer)

@@ -34,6 +34,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.settings import RankSettings
 
 _WRAPPERS: Final = "_zrun_wrappers"
+"""The attribute in which a wrapper lists the hooks that it contains."""
 _ABSENT: Final = object()
 _AuditListener = Callable[[str, tuple[Any, ...]], object]
 _audit_listeners: dict[str, list[_AuditListener]] = {}
@@ -80,6 +81,7 @@ def _inherited_names() -> list[str]:
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     """Whether the names in `disable_hooks` turn the feature off."""
     is_left_out = ALL in disabled or feature.layer.is_disabled(disabled)
+    # `all` and a layer's name spare the essential features. `gpu` turns off those that call the device's driver.
     if (is_left_out and not feature.essential) or (GPU in disabled and feature.on_device):
         return True
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
@@ -100,6 +102,7 @@ def is_on(name: str) -> bool:
 def switch_off(name: str, reason: str) -> None:
     """Switch a feature off for the rest of this process, with one warning."""
     _current().switched_off.add(name)
+    # `without` is the table's sentence on what happens while the feature is off.
     warn_once(name, f"{name} is off because {reason}: {FEATURES[name].without}")
 
 
@@ -123,9 +126,10 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
 
     module = module or importlib.import_module(feature.modules[0])
     missing = [hook for hook in feature.hooks if not exists(module, feature, hook)]
-    if lacking := [hook for hook in missing if hook.required]:
-        switch_off(name, _describe_missing(module, feature, lacking))
+    if missing_required := [hook for hook in missing if hook.required]:
+        switch_off(name, _describe_missing(module, feature, missing_required))
         return None
+    # A hook that has `versions` is known to be absent from some releases of the library.
     if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
         warn_once(name, f"{name} is incomplete because {_describe_missing(module, feature, unexpected)}")
 
@@ -170,6 +174,7 @@ def _get(owner: object, name: str) -> Any:
 
 def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
     """Whether the target is there, in a form that the hook can use."""
+    # The target of an audit hook is the name of one of Python's audit events, so there is nothing to look up.
     if hook.kind is Kind.AUDIT:
         return True
     try:
@@ -282,14 +287,17 @@ class Patches:
             return
         self._set(owner, name, replacement)
 
+        # Replace the copies that `from module import name` has made.
         if on is None and isinstance(owner, ModuleType) and callable(original):
             for module_name, module in list(sys.modules.items()):
                 if type(module) is not ModuleType or module.__dict__.get(name) is not original:
                     continue
-                if module_name not in sys.builtin_module_names:  # a slow search, and there are thousands of modules
+                # This test comes last because it is slow, and there are thousands of modules.
+                if module_name not in sys.builtin_module_names:
                     self._set(module, name, replacement)
 
     def _set(self, owner: Any, name: str, value: object) -> None:
+        """Set an attribute, and record how `remove` can restore it."""
         self._undo.append(partial(_restore, owner, name, value, vars(owner).get(name, _ABSENT)))
         _store(owner, name, value)
 

@@ -61,11 +61,13 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
         try:
             os.link(temporary, path)
         except FileExistsError:
-            if temporary.stat().st_nlink == 1:  # otherwise the link succeeded and the NFS reply was lost
+            # If NFS loses the reply to a link, its retry finds the name taken. A second link shows that it is ours.
+            if temporary.stat().st_nlink == 1:
                 raise
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
+            # Without hard links, the creation is still exclusive, but a kill can leave the file incomplete.
             _write_new(path, data, mode)
     finally:
         with contextlib.suppress(OSError):

@@ -26,6 +26,7 @@ class Memory(NamedTuple):
 
 def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS, *, pid: int | str = "self") -> Memory:
     """Return the memory under the tightest limit. Both numbers are very large if no limit is known."""
+    # Tuples are compared by their first field, so the tightest limit is the one with the least free memory.
     return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups, pid)])
 
 
@@ -35,7 +36,10 @@ def free_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> int:
 
 
 def read_group_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> Memory | None:
-    """Return the tightest cgroup's memory, if an OOM kill takes all of this process's cgroup. Otherwise return None."""
+    """Return the memory under the tightest cgroup, or None if the kernel would kill only single processes.
+
+    With `memory.oom.group`, running out of memory kills all processes of the cgroup together.
+    """
     folders = (folder for folder, _ in _own_cgroups("memory", proc, cgroups))
     if not any(read_or_empty(folder / "memory.oom.group").strip() == "1" for folder in folders):
         return None
@@ -61,9 +65,10 @@ def slurm_allocation() -> int:
 def cpu_quota(proc: Path = PROC, cgroups: Path = _CGROUPS) -> float:
     """Return how many CPUs' time this process's cgroups may use, or infinity."""
     quotas = [float("inf")]
-    for folder, v1 in _own_cgroups("cpu", proc, cgroups):
+    for folder, is_v1 in _own_cgroups("cpu", proc, cgroups):
         with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
-            names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if v1 else ("cpu.max",)
+            # Version 1 has the quota and the period in two files. Version 2 has both in one, as in "200000 100000".
+            names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_v1 else ("cpu.max",)
             quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
             if quota > 0:  # version 1 gives -1 for no limit
                 quotas.append(quota / period)
@@ -94,8 +99,8 @@ def _read_machine(proc: Path) -> Iterator[Memory]:
 
 
 def _read_cgroups(proc: Path, cgroups: Path, pid: int | str) -> Iterator[Memory]:
-    for folder, v1 in _own_cgroups("memory", proc, cgroups, pid):
-        limit_file, usage_file, stat_prefix = _V1 if v1 else _V2
+    for folder, is_v1 in _own_cgroups("memory", proc, cgroups, pid):
+        limit_file, usage_file, stat_prefix = _V1 if is_v1 else _V2
         with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
             limit = int((folder / limit_file).read_text())
             if limit < _UNLIMITED:
@@ -120,5 +125,5 @@ def _own_cgroups(controller: str, proc: Path, cgroups: Path, pid: int | str = "s
 
 
 def _reclaimable(cgroup: Path, prefix: str) -> int:
-    """Return the size of the cgroup's page cache. It counts as used, and reading a dataset fills it to the limit."""
+    """Return the size of the cgroup's page cache, which is reported as used although the kernel can free it."""
     return sum(read_number(cgroup / "memory.stat", prefix + key) for key in ("inactive_file", "active_file"))

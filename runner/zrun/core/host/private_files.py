@@ -52,16 +52,16 @@ def open_append(path: Path) -> int:
 
 
 def append_lines(path: Path, lines: bytes) -> int:
-    """Append, normally in one write(2), so that a kill truncates at most one line. Terminates such a line first.
+    """Append lines, normally in one write(2), so that a kill cuts off at most one of them.
 
-    Returns the new size of the file. Raises OSError.
+    If the file ends in such a partial line, a newline is added first. Returns the file's new size. Raises OSError.
     """
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC  # a job may have put a link there
     handle = os.open(path, flags, 0o600)
     try:
         size = os.fstat(handle).st_size
-        torn = size > 0 and os.pread(handle, 1, size - 1) != b"\n"
-        text = b"\n" + lines if torn else lines
+        ends_in_partial_line = size > 0 and os.pread(handle, 1, size - 1) != b"\n"
+        text = b"\n" + lines if ends_in_partial_line else lines
         size += len(text)
         while text:  # a nearly full disk gives a short write, and the error only on the next call
             text = text[os.write(handle, text) :]
@@ -91,7 +91,7 @@ class KeptFile:
         return self._identity is not None and identify_file(self.descriptor) == self._identity
 
     def close(self) -> None:
-        """Close the descriptor, unless it is the script's by now."""
+        """Close the descriptor, unless the script has closed it, and perhaps reused its number for another file."""
         if self.is_open():
             with suppress(OSError):
                 os.close(self.descriptor)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 _LONGEST_COMMAND: Final = 60
 PROC: Final = Path("/proc")
 TICKS_S: Final = os.sysconf("SC_CLK_TCK")
+"""Clock ticks per second, the unit of the times in /proc."""
 LISTS_CHILDREN: Final = (PROC / "self" / "task" / str(os.getpid()) / "children").exists()
 """False on kernels built without CONFIG_PROC_CHILDREN."""
 
@@ -96,6 +97,7 @@ def read_stat(pid: int | str = "self") -> ProcessStat | None:
         ppid=int(fields[1]),
         started=int(fields[19]),
         threads=int(fields[17]),
+        # Each sum is the time in user mode plus that in the kernel.
         cpu_s=(int(fields[11]) + int(fields[12])) / TICKS_S,
         reaped_cpu_s=(int(fields[13]) + int(fields[14])) / TICKS_S,
         exit_status=int(fields[49]),
@@ -133,6 +135,7 @@ def environ(pid: int) -> dict[bytes, bytes]:
 def has_signal(pid: int, mask: str, number: int) -> bool:
     """Whether a signal is in one of a process's masks: SigIgn if it is ignored, or SigCgt if it has a handler."""
     lines = [line for line in read_proc(pid, "status").splitlines() if line.startswith(mask.encode())]
+    # A line looks like `SigIgn: 0000000000001000`, in hexadecimal, with the lowest bit for signal 1.
     return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in lines)
 
 
@@ -208,4 +211,5 @@ def sockets_of(pid: int) -> set[int]:
 def socket_table(name: str) -> list[list[str]]:
     """Return the rows of /proc/net/NAME, without the header."""
     rows = (line.split() for line in read_or_empty(PROC / "net" / name).split("\n"))
+    # A socket's row begins with a number and a colon, which the header lacks.
     return [row for row in rows if len(row) > 6 and row[0].endswith(":")]

@@ -38,13 +38,15 @@ class StorageThread:
 
     def __init__(self) -> None:
         self._waiting: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+        """The queued calls, each with the future for its result. None ends the thread."""
         self._running_since: float | None = None
         self._newest: Future[Any] | None = None
+        """The future of the call that was queued last. Once it is done, all are."""
         threading.Thread(target=self._run, name="storage", daemon=True).start()
 
     @property
     def stalled_s(self) -> float:
-        """For how long the current call has been running, or 0 unless that makes it a stall."""
+        """How long the current call has been running if that is STALL_S or more, and otherwise 0."""
         since = self._running_since
         running_s = 0.0 if since is None else time.monotonic() - since
         return running_s if running_s >= STALL_S else 0.0
@@ -64,9 +66,11 @@ class StorageThread:
 
     def post(self, work: Callable[[], _T]) -> "Future[_T]":
         """Do `work` now, or after a stall. Raises its error if it fails now, or StorageStalledError as `start` does."""
+        # The wait counts from the start of the call that is running, so there is none once the storage has stalled.
         since = self._running_since or time.monotonic()
         future = self.start(work)
         if wait([future], max(0.0, since + STALL_S - time.monotonic())).done:
+            # Raise the work's error, if it had one.
             future.result()
         return future
 

@@ -39,6 +39,7 @@ def open_pidfd(pid: int) -> int | None:
     except ProcessLookupError:
         raise
     except OSError:
+        # There is no pidfd. Signal 0 sends nothing, but raises ProcessLookupError if the process is gone.
         with contextlib.suppress(PermissionError):  # it exists, and belongs to another user
             os.kill(pid, 0)
         return None
@@ -95,13 +96,16 @@ def resize_for_mapping(handle: int, size: int) -> None:
 
 
 def check_room(handle: int, growth: int) -> bool:
-    """Return whether an anonymous file grows on /dev/shm. Raises OSError if that would become more than half full."""
+    """Check that a file may grow by `growth` bytes, and return whether that space must be reserved.
+
+    It must for an anonymous file on /dev/shm. Raises OSError if /dev/shm would become more than half full.
+    """
     space = os.fstatvfs(handle)
     # A memfd's file system reports no blocks, and an anonymous file has no links.
-    limited = bool(space.f_blocks) and growth > 0 and not os.fstat(handle).st_nlink
-    if limited and growth > (space.f_bavail - space.f_blocks // 2) * space.f_frsize:
+    grows_on_shm = bool(space.f_blocks) and growth > 0 and not os.fstat(handle).st_nlink
+    if grows_on_shm and growth > (space.f_bavail - space.f_blocks // 2) * space.f_frsize:
         raise OSError(errno.ENOSPC, f"{_SHM} would be more than half full")
-    return limited
+    return grows_on_shm
 
 
 def prefer_huge_pages(address: int, size: int) -> None:
@@ -136,6 +140,7 @@ def kill_group(leader: int) -> None:
 
 
 def _signal_pidfd(pidfd: int, number: int) -> bool:
+    """Send a signal through a pidfd. Return False if the caller must use kill() instead."""
     try:
         _syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
     except ProcessLookupError:

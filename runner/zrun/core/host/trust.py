@@ -51,10 +51,10 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
         missing_ok: Judge only the part of the path that exists.
 
     """
-    homes: set[Path] = set()
+    folders_to_home: set[Path] = set()
     for home in _homes():
         if not _is_in_shared_folder(home):
-            homes.update((home, *home.parents))
+            folders_to_home.update((home, *home.parents))
 
     # Visit the path, all folders above it, and whatever their links point to.
     # `is_target` tells the path itself from a folder on the way to it.
@@ -75,11 +75,12 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
             return f"{place}: {error.strerror}"
 
         # The home directory and the folders above it may have any owner, and be writable by their group.
-        leads_home = not is_target and place in homes
+        leads_home = not is_target and place in folders_to_home
         has_excused_owner = leads_home or (not is_target and _is_unmapped(status.st_uid))
         if not has_excused_owner and not _is_own(place, status):
             return f"{place} belongs to another user"
 
+        # A folder such as /tmp may be on the way to the path, although everybody can write to it.
         may_be_shared = not is_target and not exported and _is_temporary_folder(place, status)
         if _is_open_to_others(status, trusts_group=leads_home) and not may_be_shared:
             return f"{place} is writable by other users"
@@ -105,6 +106,7 @@ def why_foreign(folder: Path) -> str:
     It suits a folder in the user's project. Whom they let write there is their decision, as it is for their script.
     """
     with suppress(OSError):  # what cannot be listed cannot be loaded either
+        # If the folder is a link, both the link and its target must be this user's.
         if not _is_own(folder, folder.lstat()) or not _is_own(folder, folder.stat()):
             return f"{folder} belongs to another user"
         for entry in folder.iterdir():
@@ -201,12 +203,17 @@ def _owner_of_new_files(folder: Path, device: int) -> int | None:
 
 def _is_unmapped(uid: int) -> bool:
     """Whether the owner is outside this user namespace."""
+    # Each line has the first id inside the namespace, the first id outside it, and their count.
     ranges = [[*map(int, line.split())] for line in read_or_empty(_UID_MAP).splitlines()]
     return bool(ranges) and not any(first <= uid < first + count for first, _, count in ranges)
 
 
 def _is_temporary_folder(place: Path, status: os.stat_result) -> bool:
-    """Whether a shared folder is meant for private files. Kubernetes mounts its volumes without the sticky bit."""
+    """Whether a shared folder is meant for private files.
+
+    That is shown by the sticky bit, as on /tmp. A mount point of root's counts too, because Kubernetes mounts its
+    volumes without that bit.
+    """
     return bool(status.st_mode & stat.S_ISVTX) or (status.st_uid == 0 and os.path.ismount(place))
 
 

@@ -30,7 +30,7 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import Proc
 
 OUTCOME_FILE: Final = "command-status"
-"""In the run directory of a job whose rank was the host. It holds the command's exit status, if that has launched."""
+"""A file in the run directory of a job whose rank was the host: the exit status of a command that made a launch."""
 NOTIFYING_JOB: Final = "notifying-job"
 """Among a launch's options: the job above it that sends its notifications."""
 _SAME_INTERRUPT_S: Final = 0.5
@@ -91,14 +91,15 @@ class CommandContext:
     def secret_values(self, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the declared secrets of a process below the command that has these variables.
 
-        The command may have changed or unset one, and still pass on its first value. That is named NAME_AT_START.
+        The command may have changed or unset a secret, and still pass on the value that the host began with. That
+        value is included under the name NAME_AT_START.
         """
         names = self.fields["secrets"]
         values = {name: variables[name] for name in names if name in variables}
         for name in names:
-            first = os.fsdecode(procfs.environ(self.host_pid).get(name.encode(), b""))
-            if first and first not in values.values():
-                values[f"{name}_AT_START"] = first
+            initial_value = os.fsdecode(procfs.environ(self.host_pid).get(name.encode(), b""))
+            if initial_value and initial_value not in values.values():
+                values[f"{name}_AT_START"] = initial_value
         return values
 
     def to_json(self) -> str:
@@ -141,7 +142,7 @@ class Launch:
 
     @property
     def is_offered_again(self) -> bool:
-        """Whether a hook on the launcher gets a turn if zrun declines this, so that nothing has escaped yet."""
+        """Whether zrun gets another chance if it declines this launch, because a hook will meet the launcher later."""
         return self.is_typed or self.is_stage
 
 
@@ -225,6 +226,7 @@ class CommandFolder:
 
     def running(self) -> list[Proc]:
         """Return the takeover processes whose jobs have not ended."""
+        # An entry's name is PID-STARTED. The start time tells the process from a later one with its pid.
         listed = (Proc(*map(int, entry.name.split("-"))) for entry in procfs.list_or_empty(self.path / "running"))
         return list(filter(procfs.is_alive, listed))
 
@@ -245,6 +247,7 @@ class CommandFolder:
             atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
 
     def ended(self) -> int | None:
+        """Return the exit status that `end` has asked for, or None. The command itself may still be running."""
         status = procfs.read_or_empty(self.path / "ended")
         return int(status) if status else None
 
@@ -257,12 +260,12 @@ class CommandFolder:
         try:
             marker.touch(exist_ok=False)
         except FileExistsError:
-            pressed_at = marker.stat().st_mtime_ns
-            is_recent = time.time() - pressed_at / 1e9 < _SAME_INTERRUPT_S
+            claimed_at_ns = marker.stat().st_mtime_ns
+            is_recent = time.time() - claimed_at_ns / 1e9 < _SAME_INTERRUPT_S
             if not repeats or is_recent:
                 return False
             # The callers compete for the repetition through a new marker, named after the time of the old one.
-            if not self._claim(f"{name}-{pressed_at}", repeats=False):
+            if not self._claim(f"{name}-{claimed_at_ns}", repeats=False):
                 return False
             marker.touch()
         except OSError:
@@ -281,10 +284,11 @@ class CommandFolder:
 
 
 def _digest(arguments: list[str]) -> str:
-    """Arguments are not stored, because they may hold secrets."""
+    """Return a hash to store in place of the arguments, which may hold secrets."""
     return hashlib.sha256(json.dumps(arguments).encode()).hexdigest()
 
 
 @cache
 def _report_untrusted(why: str) -> None:
+    """Print the warning. The cache makes that happen only once for each reason."""
     stdio.say(f"zrun: warning: the launches of this process are not watched, because {why}")

@@ -26,9 +26,9 @@ class Offer:
     """The descriptors of one command.
 
     Attributes:
-        name: That of the socket.
-        numbers: All descriptors.
-        positions: Pairs of a file that is open for reading only, and where it stood when the command was given.
+        name: The name of the socket on which the supervisor hands them out.
+        numbers: The numbers of all the descriptors.
+        positions: (descriptor, offset when the command was given) for each file that is open for reading only.
         streams: The pipes that are open for reading. What an attempt has read of them is gone.
 
     """
@@ -58,6 +58,7 @@ def serve(offer: Offer) -> None:
             connection, _ = listener.accept()
             with connection, suppress(OSError):  # the caller was killed
                 if console.is_same_user(connection):
+                    # Descriptors can only be sent together with at least one byte of data.
                     socket.send_fds(connection, [b"!"], offer.numbers)
 
     for number in offer.numbers:
@@ -66,7 +67,7 @@ def serve(offer: Offer) -> None:
 
 
 def move_aside(descriptor: int) -> int:
-    """Give one of the process's own descriptors a number that is not on offer."""
+    """Return the descriptor, after moving it to a higher number if an offered descriptor needs its present one."""
     if (offer := Offer.from_env()) is None or descriptor not in offer.numbers:
         return descriptor
     moved = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(offer.numbers) + 1)
@@ -92,7 +93,10 @@ def fetch() -> None:
 
 
 def missing(offer: Offer) -> list[int]:
-    """Return the offered descriptors that this process lacks. Its own ones are not inheritable."""
+    """Return the offered descriptors that this process lacks.
+
+    A fetched descriptor is inheritable. One that Python has opened under the same number is not.
+    """
     present = set()
     for number in offer.numbers:
         with suppress(OSError):

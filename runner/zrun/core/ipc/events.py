@@ -31,7 +31,7 @@ from zrun.core.strings.text import encodable
 
 
 class RankEventKind(StrEnum):
-    """The event types, each documented with the keys of RankEventFields that it has."""
+    """The event types. Most descriptions begin with the event's keys, whose types are in RankEventFields."""
 
     STARTED = "started"
     """pid, python, torch (absent until known), argv."""
@@ -231,7 +231,7 @@ class RankEvent(RankEventFields, total=False):
 
 
 def admission_path(spool_dir: Path, pid: int) -> Path:
-    """Return the file that the shim creates once it is ready for a rank of the event JOINED, which waits for it."""
+    """Return the file that a process waits for after writing JOINED. The shim creates it once it is ready."""
     return spool_dir / f"admitted-{pid}"
 
 
@@ -263,6 +263,7 @@ class RankEventWriter:
         line = json.dumps({"kind": kind.value, "at": time.time(), **encodable(fields)}, default=str) + "\n"
         try:
             if identify_file(self._fd) != self._file:  # the script closed the descriptor and may have reused it
+                # The socket's number may be the script's by now too, so let go of the socket without closing it.
                 self._socket.detach()
                 self._open()
             os.write(self._fd, line.encode("utf-8", "backslashreplace"))

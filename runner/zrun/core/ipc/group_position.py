@@ -28,6 +28,7 @@ from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 _SIZES_FOLLOW: Final = -1
+"""A marker in a packed position. No sequence number is negative, so it tells a device's tail from a host's."""
 _DEVICE_LEAD: Final = 4
 """A device with several streams may have reached this many collectives beyond the one that blocks it."""
 
@@ -114,10 +115,11 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
     `records` has the oldest first. Any of `groups` without a record has position 0.
     """
     positions = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(groups)}
-    last_left = max((record.sequence for record in records if record.left_at), default=0)
+    # `left_at` is 0 until a collective has finished.
+    newest_finished = max((record.sequence for record in records if record.left_at), default=0)
     oldest: dict[int, GroupPosition] = {}
     for record in records:
-        inside = record.sequence > last_left
+        inside = record.sequence > newest_finished
         blocking = inside and record.blocking
         position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, inside, blocking)
 
@@ -137,6 +139,7 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     """Return a device's position, with the sizes that the host's `records` have of the same operation before it."""
     op = OPS[at.op]
     sizes = {record.group_sequence: record.bytes for record in records if (record.group, record.op) == (at.group, op)}
+    # Go back from the previous collective until one is of another operation, or is no longer recorded.
     earlier_sequences = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
     position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))

@@ -24,6 +24,7 @@ from zrun.core.ipc import console, guests
 from zrun.core.run_dir import RunFolder
 
 _CRASHED: Final = 1
+"""The exit code that a guest gets if serving it has raised an exception."""
 
 
 @dataclass(eq=False, slots=True)
@@ -32,6 +33,7 @@ class Guest:
 
     folder: RunFolder
     port: int
+    """The port on which the launch's coordinator listened before, or 0."""
     log: TextIO
     connection: socket.socket
     _is_dismissed: bool = False
@@ -94,13 +96,14 @@ class GuestServer:
                 return
 
             connection.settimeout(guests.TIMEOUT_S)
-            message, (log,) = await asyncio.to_thread(guests.receive, connection)
+            message, (log_descriptor,) = await asyncio.to_thread(guests.receive, connection)
             offer = guests.Offer(**message)
 
-            stream = os.fdopen(log, "a", encoding="utf-8", errors="backslashreplace")
+            stream = os.fdopen(log_descriptor, "a", encoding="utf-8", errors="backslashreplace")
             try:
                 guest = Guest(RunFolder(Path(offer.run_dir)), offer.port, stream, connection)
                 with env.viewed_as(offer.variables):
+                    # A guest that arrives while the server closes is not served, and gets no exit code.
                     code = None if self._is_closing else await self._host(guest)
             finally:
                 await asyncio.to_thread(_close, stream)

@@ -66,6 +66,7 @@ def connect(command: RunFolder, program: str) -> socket.socket:
 
 
 def _shares_namespaces(pid: int) -> bool:
+    """Whether that process sees the same mounts and process ids as this one."""
     links = [(Path(f"/proc/{pid}/ns/{kind}"), Path(f"/proc/self/ns/{kind}")) for kind in ("mnt", "pid")]
     return all(theirs.readlink() == own.readlink() for theirs, own in links)
 
@@ -83,6 +84,7 @@ def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     try:
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
+        # The first read may have returned only a part of the length.
         (length,) = _LENGTH.unpack(header + _read(connection, _LENGTH.size - len(header)))
         return json.loads(_read(connection, length)), descriptors
     except OSError:

@@ -38,6 +38,7 @@ U32: Final = struct.Struct("@I")
 U64: Final = struct.Struct("@Q")
 F64: Final = struct.Struct("@d")
 
+# The rank's phase, step, batch and memory
 PHASE: Final = 64
 FLAGS: Final = 68
 STEP: Final = 72
@@ -47,13 +48,14 @@ COMPLETED: Final = 80
 PROGRESS: Final = 88
 """Counts every sign of progress: step begun, step completed, phase entered, part of a step."""
 PROGRESS_AT: Final = 96
-"""time.monotonic() of the last one; the clock is the same in all processes of one machine."""
+"""The time.monotonic() of the last progress. That clock is the same in all processes of one machine."""
 PHASE_AT: Final = 104
+"""The time.monotonic() at which the current phase began."""
 STEP_S: Final = 112
 """Duration of the last completed step, seconds."""
 BATCH: Final = struct.Struct("<III")
 BATCH_AT: Final = 120
-"""epoch, ordinal, digest; ordinal 0 means none."""
+"""The offset of a BATCH record: epoch, ordinal, digest. Ordinal 0 means that there is no batch."""
 TOTAL_STEPS: Final = 136
 ACK_SEQ: Final = 144
 """The sequence number of the last stop request that this rank saw at or before its stop step."""
@@ -79,8 +81,9 @@ STATE_BYTES: Final = 232
 """How much of the job's state a save of the script may copy to this node."""
 MEETINGS_COMPLETED: Final = 240
 MEETING_CHANNEL: Final = 248
-"""The number of meetings that the rank has completed, and the connection of the one that it is in, or 0."""
+"""How many *meetings*, zrun's own exchanges among all ranks, the rank has completed, and which it is in, or 0."""
 
+# The rank's collectives. COLL_BYTES, COLL_GROUP and COLL_OP describe the newest, and COLL_OP is an index into OPS.
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
 COLL_DONE: Final = 264
@@ -95,6 +98,7 @@ COLL_GROUP_SEQ: Final = 304
 COLL_IN_BACKGROUND: Final = 312
 """1 if the newest collective runs on the host, for another thread than the training's."""
 
+# The rank's metrics, as JSON with a lock and a length. METRICS_MAX is a size, not an offset.
 METRICS_LOCK: Final = 320
 METRICS_LEN: Final = 324
 METRICS: Final = 328
@@ -104,6 +108,7 @@ GPU_MEMORY: Final = 968
 """The numbers of a GpuMemory, or zeros."""
 assert METRICS + METRICS_MAX <= GPU_MEMORY
 
+# The agent's requests. ORDER is the format of a request to stop or save, and ORDER_AT is its offset.
 ORDER: Final = struct.Struct("<QIIQQQd")
 ORDER_AT: Final = 1024
 """lock (odd during a write), stop kind, signal, stop sequence, stop step, confirmed sequence, deadline (Unix s)."""
@@ -125,6 +130,7 @@ ORDER_REASON_AT: Final = 1152
 ORDER_REASON_SIZE: Final = 896
 """The reason for the request, as NUL-terminated UTF-8. It is written before the control block."""
 
+# The ring. Collective number N is a RING record in slot N % RING_SLOTS.
 RING_AT: Final = 2048
 assert ORDER_REASON_AT + ORDER_REASON_SIZE <= RING_AT
 RING_SLOTS: Final = 64
@@ -145,7 +151,7 @@ assert RING_AT + RING_SLOTS * SLOT_SIZE <= DEVICE_LOCK
 TIME_ACCOUNT: Final = 7720
 """A RECORD of time_account.py, written as a whole; zeros until the first step is complete."""
 SLOWEST_LOADER: Final = 7800
-"""A LOADER of time_account.py."""
+"""The DataLoader for which the rank waits longest, as a LOADER record of time_account.py."""
 
 
 class GpuMemory(NamedTuple):
@@ -288,6 +294,7 @@ def wake_path(shm_dir: Path) -> Path:
 
 def create_heartbeat(path: Path, rank: int, attempt: int, made_at: float) -> None:
     """Make an empty heartbeat of SIZE bytes, mode 0600. Raises FileExistsError, OSError (no space in /dev/shm)."""
+    # The zeros are the pid and its start time, which the rank fills in.
     body = HEADER.pack(MAGIC, VERSION, rank, attempt, 0, 0, made_at).ljust(SIZE, b"\0")
     with path.open("xb") as file:
         path.chmod(0o600)

@@ -31,6 +31,8 @@ class HeartbeatState:
     rank: int
     attempt: int
     pid: int
+
+    # Its phase and progress
     phase: layout.Phase
     phase_name: str
     flags: layout.Flag
@@ -47,6 +49,8 @@ class HeartbeatState:
     """The number of the last request to stop or save that the rank has seen in time."""
     beat_at: float
     """When the rank's watcher thread last got the GIL."""
+
+    # Its collectives
     coll_seq: int
     coll_done: int
     """The rank has entered `coll_seq` collectives, and has left all up to this number."""
@@ -55,11 +59,14 @@ class HeartbeatState:
     coll_bytes: int
     coll_group: int
     coll_op: str
+
+    # Its metrics, its memory and other measurements
     metrics: dict[str, Any]
     memory_step: int | None = None
     """The step of the newest snapshot."""
     memory_bytes: int = 0
     staged_bytes: int = 0
+    """The size of the buffers into which the rank copies its state for a save."""
     state_bytes: int = 0
     device_wait: float = 0.0
     """One plus the share of a step in which the GPU waits for other ranks; -1 if unknown, 0 for host collectives."""
@@ -73,6 +80,7 @@ class HeartbeatState:
     left_newest: bool = False
     """The rank has left its newest collective, though an older one of another group may still be pending."""
     meetings: MeetingPosition | None = None
+    """The rank's position in zrun's own exchanges among all ranks."""
 
     @property
     def device_stalled(self) -> bool:
@@ -128,7 +136,8 @@ class HeartbeatReader:
         _, _, rank, attempt, pid, _, _ = layout.HEADER.unpack_from(block)
         epoch, ordinal, digest = layout.BATCH.unpack_from(block, layout.BATCH_AT)
 
-        done = self._u64(layout.COLL_DONE)  # before the sequence: a collective in between then counts as entered
+        # Read in this order, so that a collective that runs between the two reads cannot seem done but not entered.
+        done = self._u64(layout.COLL_DONE)
         entered = self._u64(layout.COLL_SEQ)
         newest_slot = layout.RING_AT + (entered % layout.RING_SLOTS) * layout.SLOT_SIZE
 
@@ -161,7 +170,8 @@ class HeartbeatReader:
             coll_group=self._u32(layout.COLL_GROUP),
             coll_op=layout.OPS[op] if op < len(layout.OPS) else "other",
             metrics=self._metrics(),
-            memory_step=memory - 1 if (memory := self._u64(layout.MEMORY_STEP)) else None,
+            # The step is stored plus one, so that 0 can mean "no snapshot".
+            memory_step=stored_step - 1 if (stored_step := self._u64(layout.MEMORY_STEP)) else None,
             memory_bytes=self._u64(layout.MEMORY_BYTES),
             staged_bytes=self._u64(layout.STAGED_BYTES),
             state_bytes=self._u64(layout.STATE_BYTES),
@@ -211,16 +221,17 @@ class HeartbeatReader:
         if not lock or lock & 1:
             return None
         status = DeviceStatus.unpack(self._map[layout.DEVICE_STATUS : layout.DEVICE_STATUS + PACKED_SIZE])
-        current = status.host_moved_at == max(self._f64(layout.PROGRESS_AT), self._f64(layout.COLL_ENTERED_AT))
-        return status if current and self._u64(layout.DEVICE_LOCK) == lock else None
+        is_current = status.host_moved_at == max(self._f64(layout.PROGRESS_AT), self._f64(layout.COLL_ENTERED_AT))
+        return status if is_current and self._u64(layout.DEVICE_LOCK) == lock else None
 
     def ring(self) -> list[CollectiveRecord]:
-        """The last collectives, oldest first, after the oldest unfinished ones that the ring has lost."""
+        """Return the ring's collectives, and the unfinished ones that were kept when it lost them, oldest first."""
         lost = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))
         latest = self._records(layout.RING_AT, layout.RING_SLOTS, after=0)
         return sorted([*lost, *latest], key=lambda record: record.sequence)
 
     def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
+        """Yield the records in these slots whose sequence number is above `after`. An unused slot has number 0."""
         for at in range(start, start + slots * layout.SLOT_SIZE, layout.SLOT_SIZE):
             fields = layout.RING.unpack_from(self._map, at)
             seq, size, entered, left, group_seq, group, op, blocking, module, step = fields
@@ -256,6 +267,7 @@ class HeartbeatReader:
     def limit_memory(self, use: layout.RankMemory, limit: int, *, wanted: bool) -> None:
         """Say how much the node's ranks may hold for `use`, and whether they must free what they hold."""
         at = layout.MEMORY_LIMITS + use * layout.U64.size
+        # The limit is stored plus one, so that 0 can mean "no limit".
         self._map[at : at + layout.U64.size] = layout.U64.pack(limit + 1)  # pack_into would clear the bytes first
         self._map[layout.MEMORY_WANTED + use] = wanted
 

@@ -48,6 +48,7 @@ class StopRequest:
 
 @functools.cache
 def _bits(flags: int) -> frozenset[int]:
+    """Split a combination of flags into the single flags."""
     return frozenset(int(flag) for flag in layout.Flag if flag & flags)
 
 
@@ -67,6 +68,7 @@ class HeartbeatWriter:
         magic, version, self.rank, self.attempt, _, _, made_at = layout.HEADER.unpack_from(self._map)
         if magic != layout.MAGIC or version != layout.VERSION:
             raise ValueError(f"{path} is not a heartbeat of version {layout.VERSION}")
+        # Complete the agent's header with this process's pid and start time.
         layout.HEADER.pack_into(
             self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made_at
         )
@@ -83,8 +85,10 @@ class HeartbeatWriter:
         self._progress = 0
         self._meetings = 0
         self._meeting_thread = threading.get_ident()
+        """The thread that last entered a meeting, which is taken to be the training thread."""
         self._coll_seq = 0
         self._group_seqs: dict[int, int] = {}
+        """The number of collectives entered in each process group. `_coll_seq` counts those of all groups."""
         self._unfinished: dict[int, bytes] = {}
         """The record of each unfinished collective, oldest first."""
 
@@ -216,6 +220,7 @@ class HeartbeatWriter:
 
     def forget_copy(self) -> None:
         """Record that the snapshots are gone."""
+        # The step is stored plus one, and a stored 0 means "no snapshot".
         self.copied(-1, 0)
 
     def begin_step(self, step: int, batch: BatchId | None) -> None:
@@ -258,6 +263,7 @@ class HeartbeatWriter:
         self.raise_flag(layout.Flag.MEETING)
 
     def leave_meeting(self, *, counts: bool) -> None:
+        """Record the end of a meeting. It `counts` as completed unless it had no channel or ended with an error."""
         self.progressed()
         self._meetings += counts
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, 0)
@@ -276,6 +282,7 @@ class HeartbeatWriter:
         self._group_seqs[group] = group_seq
 
         slot = layout.RING_AT + (sequence % layout.RING_SLOTS) * layout.SLOT_SIZE
+        # The 0.0 is the time of leaving, which `leave_collective` fills in.
         record = layout.RING.pack(sequence, size, now, 0.0, group_seq, group, op, blocking, self.module, self.step())
         self._map[slot : slot + layout.RING.size] = record
         self._unfinished[sequence] = record
@@ -326,6 +333,7 @@ class HeartbeatWriter:
         self._map[layout.OLDEST_AT : layout.OLDEST_AT + size] = slots.ljust(size, b"\0")
 
     def _oldest_unfinished(self) -> int:
+        """Return the number of the oldest unfinished collective, or of the next one if all have finished."""
         return next(iter(self._unfinished), self._coll_seq + 1)
 
     def _in_ring(self, sequence: int) -> bool:
@@ -349,6 +357,7 @@ class HeartbeatWriter:
         layout.U32.pack_into(self._map, layout.METRICS_LOCK, lock)
         self._map[layout.METRICS : layout.METRICS + len(raw)] = raw
         layout.U32.pack_into(self._map, layout.METRICS_LEN, len(raw))
+        # The mask keeps the lock even, and within 32 bits.
         layout.U32.pack_into(self._map, layout.METRICS_LOCK, (lock + 1) & 0xFFFFFFFE)
 
     def stop_request(self) -> StopRequest | None:
@@ -363,6 +372,7 @@ class HeartbeatWriter:
             if is_consistent:
                 if not kind:
                     return None
+                # The agent confirms a request by storing its sequence number in `confirmed` too.
                 return StopRequest(layout.StopKind(kind), sequence, step, confirmed == sequence, deadline, signal)
         return None
 

@@ -58,7 +58,10 @@ class PeerListing:
 
     copies: list[PeerSnapshot]
     writer: str = ""
-    """Empty unless the peer is writing a snapshot to disk. Then WRITER_STARTING, or the id of its plan of files."""
+    """Empty unless the peer is writing a snapshot to disk.
+
+    It is WRITER_STARTING until the peer has planned which files to write, and then the id of that plan.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ class MessageCodec:
         return value if isinstance(value, dict) else None
 
     def _proof(self, text: bytes) -> bytes:
+        """Count one more message, and return its HMAC. Both directions share the count, because they take turns."""
         self._number += 1
         return hmac.new(self._key, self._nonce + self._number.to_bytes(8, "big") + text, hashlib.sha256).digest()[:16]
 
@@ -169,6 +173,7 @@ class PeerMemory:
 
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
+        """Hold the connection for one request and its answer. A timeout closes it for all threads."""
         with self._lock:
             try:
                 yield
@@ -209,6 +214,7 @@ class PeerFile:
         self._name = name
         self.bytes = memory.size(name)
         self.block = _BLOCK
+        """The preferred size of a read."""
 
     def read_into(self, view: memoryview, at: int) -> int:
         return self._memory.read_into(self._name, view, at)

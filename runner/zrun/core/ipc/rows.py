@@ -34,7 +34,9 @@ class RowFlag(IntFlag):
     IO_MOVING = 64
     """/proc/PID/io of the rank or its children moved since the last report."""
     ERROR_REPORT = 128
+    """The rank has written its report of an error."""
     IN_LOADER = 256
+    """The rank is waiting for its next batch."""
     NODE_OTHERS_RUN = 512
     """Set on a stopped rank (T): another rank of the node ran meanwhile."""
     STEPPING = 1024
@@ -83,6 +85,7 @@ class RankRow:
     state: str
     flags: RowFlag
     stopped_s: float = 0.0
+    """How long the process has been in state T."""
     wait_share: float | None = None
     """The fraction of time spent in collectives over at least the last ten steps, or None if unknown."""
     meeting: bool = False
@@ -184,9 +187,10 @@ def count_completed(block: bytes) -> tuple[int, int]:
     if len(block) % ROW.size:
         return 0, 0
 
-    least = None
+    least_completed = None
     ranks = 0
     for row in ROW.iter_unpack(block):
+        # The indices are positions in ROW.
         step = row[2]
         phase = row[12]
         flags = row[14]
@@ -200,9 +204,9 @@ def count_completed(block: bytes) -> tuple[int, int]:
             completed = step
         else:
             completed = max(step - 1, 0)  # `step` is still under way
-        least = completed if least is None else min(least, completed)
+        least_completed = completed if least_completed is None else min(least_completed, completed)
         ranks += 1
-    return ranks, least or 0
+    return ranks, least_completed or 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +226,7 @@ def worst(block: bytes) -> RowSummary | None:
     """
     if len(block) % ROW.size:
         raise ValueError(f"{len(block)} bytes are not rows of {ROW.size}")
+    # These positions in ROW are the step, the time since the last progress, and the step time.
     values = [(row[2], row[4], row[6]) for row in ROW.iter_unpack(block)]
     if not values:
         return None

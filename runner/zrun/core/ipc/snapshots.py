@@ -33,6 +33,7 @@ SLOT_MAGIC: Final = b"ZRUNSLOT"
 _BLOCK: Final = 512
 """The unit of `st_blocks`."""
 _LINK: Final = re.compile(r"/(?:.*-)?memfd:zrun-memory-(\d+)-([a-z-]+) \(deleted\)")
+"""Matches a file's link. The optional prefix is for kernels without memfd, where the file is in /dev/shm."""
 
 
 def file_name(rank: int, kind: str) -> str:
@@ -83,8 +84,9 @@ def lock_for_mapping(handle: int) -> None:
 
 
 def free_unless_mapped(path: str) -> None:
-    """Empty a file. A mapped one is left to its rank, which would get SIGBUS at its next access."""
+    """Empty a file, unless a rank has mapped it. That rank would get SIGBUS at its next access."""
     with suppress(OSError), Path(path).open("r+b") as file:
+        # This raises, and so skips the truncation, while `lock_for_mapping` holds.
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         file.truncate(0)
 
@@ -107,7 +109,7 @@ class _SlotContent(TypedDict, total=False):
     blocks: Sequence[Sequence[Any]]
     """[name, dtype, shape, offsets, local shape, replication] of each shard in the slot."""
     spans: list[list[Any]]
-    """[start, end, digest] of each of them. Added by the seal."""
+    """[start, end, digest] of each shard's bytes in the slot, which is added when the slot is sealed."""
     shared: list[list[Any]]
     """[rank, description] of each shard that a replica on this node stores instead."""
     elsewhere: list[int]
@@ -199,7 +201,7 @@ def read_sealed(path: str) -> SealedSlot | None:
 
 
 def _read_trailer(handle: int, length: int) -> tuple[bytes, int, int, bytes]:
-    """Read a slot's trailer. Raises ValueError if it is invalid."""
+    """Return the fields of the SEAL at the end of a file of `length` bytes. Raises ValueError if it is invalid."""
     magic, tensor_bytes, header_bytes, digest = SEAL.unpack(os.pread(handle, SEAL.size, length - SEAL.size))
     if magic != SLOT_MAGIC or tensor_bytes + header_bytes + SEAL.size != length:
         raise ValueError("not sealed")

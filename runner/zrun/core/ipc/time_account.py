@@ -20,11 +20,12 @@ class Part(IntEnum):
     WORKERS = 1
     """Waiting for a loader's workers to start, deliver their first batch and end. Shown as part of the data."""
     RANKS = 2
+    """Waiting for other ranks."""
     EVAL = 3
     SAVE = 4
     ZRUN = 5
     UNKNOWN = 6
-    """Reads during which the accelerator may have been busy."""
+    """Reads of data during which the accelerator may have been busy, so that they may have cost no time."""
 
 
 SEES_READS: Final = 1
@@ -45,6 +46,7 @@ LABELS: Final = {
 }
 
 _ALIKE_SAVE_SHARE: Final = 0.02
+"""A rank counts as one that saves if its share of time in saves is within this of the highest share."""
 
 RECORD: Final = struct.Struct(f"<IIdd{len(Part)}d")
 """rank, SEES flags, last completed step, all seconds, and the seconds of each Part."""
@@ -58,6 +60,7 @@ class Account(NamedTuple):
     steps: float
     total_s: float
     parts_s: tuple[float, ...]
+    """The seconds of each part, indexed by Part."""
 
     def since(self, earlier: "Account") -> "Account":
         parts_s = tuple(map(sub, self.parts_s, earlier.parts_s))
@@ -96,7 +99,7 @@ def mean_account(accounts: Iterable[Account]) -> Account:
 def typical_ranks(accounts: Mapping[int, Account]) -> list[int]:
     """Return the ranks that stand for the job: all but those that wait while others save.
 
-    On a GPU, so rare a wait is not measured, and would pass for computing.
+    If only rank 0 saves, the others wait for it. On a GPU, such a rare wait is not measured, and looks like computing.
     """
     shares = {rank: account.share(Part.SAVE) for rank, account in accounts.items()}
     highest = max(shares.values(), default=0.0)

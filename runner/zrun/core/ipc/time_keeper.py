@@ -39,13 +39,14 @@ class TimeKeeper:
         self.sees = 0
         """Flags for the waits that this rank can measure: for data (SEES_READS) and for other ranks (SEES_WAITS)."""
         self.counts_waits = False
-        """The account is open, and the rank is in no evaluation or save."""
+        """Whether callers should charge waits now: after the first step, and outside evaluations and saves."""
         self.settle: Callable[[], object] | None = None
         """Called at the end of each step, to add what a device has measured meanwhile."""
 
         self._block = block
         self._rank = rank
         self._opened_at: float | None = None
+        """When the first step ended. Nothing is charged before then."""
         self._step = 0
         self._parts_s = [0.0] * len(Part)
         self._charged_s = 0.0
@@ -54,7 +55,9 @@ class TimeKeeper:
         """EVAL or SAVE during such a phase, and otherwise None."""
         self._phase_mark = 0.0
         self._device_wait = 0.0
+        """The share of each step in which the device waits for other ranks."""
         self._step_mark = 0.0
+        """The mark at the end of the previous step."""
         self._earlier_reads_s = 0.0
         """What the reads had been charged when the previous step ended."""
 
@@ -99,6 +102,7 @@ class TimeKeeper:
             self._opened_at = self._phase_mark = self._step_mark = time.monotonic()
             self.counts_waits = self._phase is None
         elif self._phase is not None:
+            # The step has ended within an evaluation or a save. Charge that phase's time so far.
             self.charge(self._phase, self._phase_mark)
             self._phase_mark = self.mark()
 
@@ -114,6 +118,7 @@ class TimeKeeper:
         self._publish()
 
     def name_loader(self, loader: LoaderInfo) -> None:
+        """Publish the loader for which the rank waits longest. Of a long file:line, the end is kept."""
         where = loader.where.encode("utf-8", "replace")[-_WHERE_SIZE:]
         self._block[_LOADER] = LOADER.pack(where, loader.workers, loader.persistent)
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from zrun.core.errors import StoreError
 from zrun.core.storage.path import ObjectPath
 
+# For the hints: the settings that the user should check, by URL scheme.
 _ENDPOINT: Final = {
     "s3": "AWS_ENDPOINT_URL and AWS_REGION",
     "gs": "STORAGE_EMULATOR_HOST, if it is set",
@@ -19,6 +20,8 @@ _CREDENTIALS: Final = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (names under `secrets`), AWS_PROFILE in `env`, or a role",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS in `env`, `gcloud auth application-default login`, or a service account",
 }
+
+# The error codes, HTTP statuses and names of exception classes that indicate each kind of problem.
 _NO_BUCKET: Final = {"NoSuchBucket"}
 _WRONG_KEYS: Final = {
     "InvalidAccessKeyId",
@@ -44,6 +47,7 @@ _NO_KEYS: Final = {
 }
 _NOT_ALLOWED: Final = {"AccessDenied", "AllAccessDisabled", "AccountProblem", "Forbidden", "403"}
 _PLAIN: Final = (object, BaseException, Exception, OSError)
+"""Base classes whose names say nothing about an error."""
 UNSUPPORTED: Final = {"NotImplemented", "MethodNotAllowed", "501"}
 """The store does not support the operation."""
 _TRANSIENT: Final = {
@@ -117,10 +121,10 @@ def convert_error(error: BaseException, place: ObjectPath) -> OSError:
         hint = "these credentials need to list, read, write and delete objects there"
         return RefusedError(f"access denied to {place}: {detail}", hint, codes, passing=False)
 
-    passing = bool(codes & _TRANSIENT) or isinstance(error, TimeoutError | ConnectionError)
+    is_transient = bool(codes & _TRANSIENT) or isinstance(error, TimeoutError | ConnectionError)
     hint = _ENDPOINT.get(scheme, "its address")
     message = f"request to {place} failed: {detail}"
-    return RefusedError(message, f"check the network, {hint}", codes, passing=passing)
+    return RefusedError(message, f"check the network, {hint}", codes, passing=is_transient)
 
 
 def make_missing_client_error(scheme: str, module: str) -> StoreError:
@@ -136,6 +140,7 @@ def _codes(error: BaseException) -> Iterator[str]:
     while cause is not None and id(cause) not in seen:
         seen.add(id(cause))
         yield from (kind.__name__ for kind in type(cause).__mro__ if kind not in _PLAIN)
+        # botocore keeps the codes in a dict. Other clients have them as attributes.
         response: Any = getattr(cause, "response", None)
         if isinstance(response, dict):
             yield str(response.get("Error", {}).get("Code"))

@@ -41,6 +41,7 @@ class LocalFolder:
     def __init__(self, place: int, stack: ExitStack) -> None:
         self._place = place
         self._stack = stack
+        """Holds a callback that closes each file opened so far."""
 
     def open(self, name: str) -> LocalFile:
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC  # do not block if the file is a FIFO
@@ -106,6 +107,7 @@ class LocalDisk:
         atomic_files.write_bytes(path, data, mode=FILE_MODE)
 
     def create(self, place: StoragePath, data: bytes) -> bool:
+        """Create a file, or raise FileExistsError. True says that no other process can have created it too."""
         path = _path(place)
         make_shared_folder(path.parent)
         atomic_files.create_exclusive(path, data, mode=FILE_MODE)
@@ -137,22 +139,23 @@ class LocalDisk:
     @contextlib.contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:
         del sizes  # each open file knows its own
-        with read_lock.lock_shared(_path(folder)) as place, ExitStack() as stack:
-            yield LocalFolder(place, stack)
+        with read_lock.lock_shared(_path(folder)) as folder_descriptor, ExitStack() as stack:
+            yield LocalFolder(folder_descriptor, stack)
 
     def being_read(self, folder: StoragePath) -> bool:
         return read_lock.being_read(_path(folder))
 
     def contents(self, place: StoragePath) -> tuple[int, float]:
+        """Return the total size and the latest modification time of everything under `place`."""
         path = _path(place)
         size = 0
-        changed = 0.0
+        modified_at = 0.0
         for entry in (path, *path.rglob("*")):
             with contextlib.suppress(OSError):  # being written or deleted meanwhile
                 status = entry.lstat()
-                changed = max(changed, status.st_mtime)
+                modified_at = max(modified_at, status.st_mtime)
                 size += status.st_size if entry.is_file() else 0
-        return size, changed
+        return size, modified_at
 
     def free_bytes(self, place: StoragePath) -> int:
         return file_system.free_bytes(_path(place))

@@ -35,7 +35,7 @@ def try_rename(source: Path, target: Path) -> bool:
 
 
 def can_rename_folders(parent: Path) -> bool:
-    """Try it in the existing folder `parent`. Raises OSError."""
+    """Return whether folders can be renamed, by trying it inside the existing folder `parent`. Raises OSError."""
     probe = parent / f"probe.{secrets.token_hex(4)}"
     renamed = parent / f"{probe.name}.renamed"
     probe.mkdir()
@@ -66,16 +66,19 @@ def move_files(source: Path, target: Path) -> None:
         folder.mkdir(exist_ok=True)
 
     for file in files:
-        place = target / file.relative_to(source)
-        if not try_rename(file, place):
-            _copy(file, place)
+        destination = target / file.relative_to(source)
+        if not try_rename(file, destination):
+            _copy(file, destination)
     for folder in new_folders:
         fsync_folder(folder)
     remove_files(source)
 
 
 def remove_files(root: Path) -> None:
-    """Delete a file or a folder in the reverse order, so that it stops looking complete at once. Raises OSError."""
+    """Delete a file or a folder. Raises OSError.
+
+    The manifest goes first, and then the newest files, so that a half-deleted checkpoint never looks complete.
+    """
     folders, files = _list_tree(root)
     for file in reversed(files):
         file.unlink(missing_ok=True)

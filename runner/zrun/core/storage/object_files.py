@@ -18,11 +18,12 @@ _MOST_PARTS: Final = 9000
 """S3 allows 10,000 parts per object."""
 
 Range = Callable[[StoragePath, int, int], bytes]
-"""Bytes [start, end) of an object."""
+"""A function of (object, start, end) that fetches the bytes [start, end) from the store."""
 
 
 def part_size(size: int) -> int:
     """Return the size of an upload's parts, which grows for an object that would otherwise need too many."""
+    # Negating twice rounds the division up.
     return max(PART, -(-size // _MOST_PARTS))
 
 
@@ -35,9 +36,11 @@ class ObjectFile:
         self._fetch = fetch
         self.block = WINDOW
         self._windows: OrderedDict[int, bytes] = OrderedDict()
+        """The cached pieces of WINDOW bytes, by their offset, the least recently used first."""
         self._lock = threading.Lock()
 
     def read_into(self, view: memoryview, at: int) -> int:
+        """Read from offset `at`, and return the byte count. A small read stops at the end of its window."""
         count = min(len(view), self.bytes - at)
         if count <= 0:
             return 0

@@ -31,7 +31,10 @@ _GCS_OPTIONS: Final = {"requests_timeout": 300}
 
 @functools.cache
 def _file_system(scheme: str, process: int) -> Any:  # noqa: ARG001 - a client does not outlive a fork
-    """The client, one for all threads of a process. StoreError if it is not installed."""
+    """Return the client that all threads of a process share. Raises StoreError if it is not installed.
+
+    `process` is the pid. It is only a part of the cache's key, so that a forked child makes its own client.
+    """
     try:
         import fsspec
         from fsspec.registry import known_implementations
@@ -85,6 +88,7 @@ class ObjectStore:
             try:
                 return act()
             except RefusedError as error:
+                # A `passing` error is a transient one, such as a timeout or throttling.
                 if not error.passing or not tries_left:
                     raise
             self._sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
@@ -103,6 +107,7 @@ class ObjectStore:
             entries = self._ask(place, lambda client, key: client.ls(key, detail=True))
         except FileNotFoundError:
             return {}
+        # An entry looks like {"name": "bucket/runs/a/manifest.json", "type": "file", "size": 812}.
         by_name = {str(entry["name"]).rstrip("/").rpartition("/")[2]: entry for entry in entries}
         return {name: entry for name, entry in by_name.items() if name and entry["name"].strip("/") != _key(place)}
 
@@ -120,7 +125,11 @@ class ObjectStore:
         self._ask(place, lambda client, key: client.pipe_file(key, data))
 
     def create(self, place: StoragePath, data: bytes) -> bool:
-        """Create an object with a conditional PUT, or if that is unsupported, write it and read it back."""
+        """Create an object with a conditional PUT, or raise FileExistsError. `data` must be unique to the caller.
+
+        Without conditional PUTs, the object is written and read back. The result is then False, because another process
+        may have done the same.
+        """
         if self.exists(place):
             raise FileExistsError(f"{place} already exists")
 
@@ -171,6 +180,7 @@ class ObjectStore:
     def new_file(self, place: StoragePath, size: int) -> Iterator[NewFile]:
         """Start a multipart upload. Retrying is up to the caller, which has the data."""
         assert isinstance(place, ObjectPath)
+        # Only S3's client has `call_s3`, through which several parts can be uploaded at once.
         parallel = size > PART and hasattr(self._client, "call_s3")
         file = ParallelUpload(self._s3_caller(place), place, size) if parallel else NewObject(self._client, place, size)
         try:
@@ -202,6 +212,7 @@ class ObjectStore:
         return False
 
     def contents(self, place: StoragePath) -> tuple[int, float]:
+        """Return the total size and the latest modification time of everything under `place`."""
         try:
             listing = self._ask(place, lambda client, key: client.find(key, detail=True))
         except FileNotFoundError:
@@ -224,8 +235,10 @@ class ObjectStore:
             return 0
         call = self._s3_caller(directory)
         aborted_count = 0
+        # An ObjectPath's key begins with the bucket, and the keys of S3's API do not.
         prefix = f"{directory.key}/".partition("/")[2]
         for key, upload in list_uploads(call, prefix):
+            # `stale` gets the name of the folder directly below `directory`.
             if stale(key.removeprefix(prefix).partition("/")[0]):
                 with contextlib.suppress(FileNotFoundError):
                     call("abort_multipart_upload", Key=key, UploadId=upload)

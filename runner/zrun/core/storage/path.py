@@ -12,6 +12,7 @@ from urllib.parse import unquote
 
 _URL: Final = re.compile(r"(?P<scheme>[a-z][a-z0-9+.-]*)://(?P<rest>.*)", re.DOTALL)
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+# The schemes that cannot hold checkpoints, each with the reason.
 _NO_STORES: Final = {
     "memory": "this store is not shared between processes",
     "http": "this scheme is read-only",
@@ -75,10 +76,10 @@ def within(place: StoragePath, directory: StoragePath) -> str:
     """The path of `place` below `directory`, with slashes; ValueError if it is not there."""
     if isinstance(place, Path) and isinstance(directory, Path):
         return str(place.relative_to(directory))
-    inside = str(place).removeprefix(f"{directory}/")
-    if inside == str(place):
+    relative_path = str(place).removeprefix(f"{directory}/")
+    if relative_path == str(place):
         raise ValueError(f"{place} is not in {directory}")
-    return inside
+    return relative_path
 
 
 def find_url_problem(text: str) -> str:
@@ -94,6 +95,7 @@ def find_url_problem(text: str) -> str:
         return f"{_NO_STORES[scheme]}; {_KNOWN}"
 
     bucket = rest.partition("/")[0]
+    # A colon and an @ mean KEY:SECRET@BUCKET. An @ alone is allowed, as in Azure's CONTAINER@ACCOUNT.
     if "@" in bucket and ":" in bucket:
         return "credentials in a URL would be stored and displayed; use an environment variable or `secrets`"
     if not _BUCKET.fullmatch(bucket.rpartition("@")[2]):

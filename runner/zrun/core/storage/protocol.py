@@ -33,11 +33,14 @@ class OpenFile(Protocol):
 
 
 def read_blocks(file: OpenFile, start: int, end: int) -> Iterator[memoryview]:
-    """Yield the bytes [start, end), or up to the file's end. Each block overwrites the last. Raises OSError."""
+    """Yield the bytes [start, end), or up to the file's end. Raises OSError.
+
+    All blocks share one buffer, so each is valid only until the next is read.
+    """
     buffer = memoryview(bytearray(min(file.block, max(0, end - start))))
-    while start < end and (got := file.read_into(buffer[: end - start], start)):
-        yield buffer[:got]
-        start += got
+    while start < end and (count := file.read_into(buffer[: end - start], start)):
+        yield buffer[:count]
+        start += count
 
 
 class OpenFolder(Protocol):
@@ -79,7 +82,8 @@ class Storage(Protocol):
     def create(self, place: StoragePath, data: bytes) -> bool:
         """Create a file, or raise FileExistsError. `data` must be unique to the caller.
 
-        Returns False if the file was created but the store cannot rule out a concurrent creation.
+        A store without conditional writes reads `data` back to see whose write has won. It returns False, because it
+        cannot rule out a concurrent creation. Otherwise the result is True.
         """
 
     def remove(self, place: StoragePath) -> bool:

@@ -68,6 +68,7 @@ _URL_SAFE: Final = str.maketrans("+/", "-_")
 
 
 def _lower_escapes(text: str) -> str:
+    """Turn `%2F` into `%2f`, as some URL encoders write it."""
     first, *rest = text.split("%")
     return first + "".join(f"%{piece[:2].lower()}{piece[2:]}" for piece in rest)
 
@@ -116,6 +117,7 @@ class Redactor:
         """Redact truncated text, including the start of a secret at its end."""
         text = self.text(text)
         for form in self._forms:
+            # Try each prefix of the secret, the longest first.
             for size in range(min(len(form) - 1, len(text)), SHORTEST - 1, -1):
                 if text.endswith(form[:size]):
                     return text[:-size] + MASK
@@ -123,10 +125,12 @@ class Redactor:
 
     def shortened(self, text: str) -> str:
         """Redact a message that quotes parts of longer texts, so that a secret may begin or end at an ellipsis."""
+        # The ellipses are pieces too, so joining the pieces restores them.
         pieces = _CUT.split(self.text(text))
         return "".join(self._without_end_of_secret(self.cut(piece)) for piece in pieces)
 
     def _without_end_of_secret(self, text: str) -> str:
+        """Mask the beginning of `text` if it is the end of a secret."""
         for form in self._forms:
             for size in range(min(len(form) - 1, len(text)), SHORTEST - 1, -1):
                 if text.startswith(form[-size:]):

@@ -79,6 +79,7 @@ class Sign(Enum):
     STEPS_HAVE_FITTED = auto()
     """The failure came after the warm-up steps, so an ordinary step fits into memory."""
     LARGE_WORKERS = auto()
+    """The DataLoader's workers hold a considerable part of the host memory."""
     IN_LOADER = auto()
     IN_TRAINER = auto()
     WORKING = auto()
@@ -94,6 +95,7 @@ class Sign(Enum):
     SHARDED_MODULE = auto()
     """Ranks wait in a collective of FSDP."""
     ONLY_SIZES_DIFFER = auto()
+    """The ranks are at the same place, but pass tensors of different sizes to the collective."""
 
 
 @dataclass(slots=True)
@@ -145,7 +147,10 @@ _TIMEOUT_SETTINGS: Final = {
     "accelerate": "the timeout in Accelerate's InitProcessGroupKwargs",
     "deepspeed": "the timeout of deepspeed.init_distributed",
 }
-"""By the library that has created the process group. One that calls another comes first."""
+"""Where the timeout is set, by the library that has created the process group.
+
+The first match counts, so a library is listed before those that it calls.
+"""
 _MILLISECONDS: Final = re.compile(r"Timeout\(ms\)=(\d+)|\b(\d+) ?ms\b")
 _ALLOCATOR_OPTION: Final = re.compile(r"PYTORCH_\w*ALLOC_CONF=expandable_segments:True")
 _WARM_UP_STEPS: Final = 3
@@ -160,7 +165,7 @@ def gather(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = Fal
 
     stall = incident.suspected if verdict.fault is FaultClass.HANG else None
     where = (failure.where if failure else None) or (stall.where if stall else None)
-    # Above a library's function, the user's line is only a call of fit(), or an installed program's stub.
+    # If the rank was deep in a library, the user's line is only a call such as fit(), and is not worth naming.
     evidence.words["at"] = f" at {where}" if where and not find_library_call(incident) else ""
     if evidence.cause is Cause.ERROR and not _has_raised_there(failure):
         evidence.words["at"] = ""
@@ -198,7 +203,10 @@ def find_library_call(incident: Incident) -> str | None:
 
 
 def has_timed_out(failure: Failure) -> bool:
-    """Whether the rank's own wait has timed out. The message of one that zrun has ended may quote another's error."""
+    """Whether the rank's own wait has timed out.
+
+    A rank that zrun has ended (Weight.OURS) does not count, because its message may quote another rank's error.
+    """
     return weigh(failure) is not Weight.OURS and is_collective_timeout(failure)
 
 
@@ -225,18 +233,22 @@ def _find_exhausted(failure: Failure) -> Cause | None:
 
 def _has_raised_there(failure: Failure | None) -> bool:
     """Whether the failure's line has raised it. Errors of a device or a peer surface at any line that waits."""
+    # An ECHO is an error that only reports a lost or absent peer.
     if failure is None or not failure.where or failure.code in DEVICE_CODES or weigh(failure) is Weight.ECHO:
         return False
     if not failure.traceback:
+        # `noticed` describes an exception that the script had caught, and that need not have ended the rank.
         return bool(failure.exception) and not failure.noticed
     return raised_at(failure.traceback, failure.where)
 
 
 def _add_paths(evidence: Evidence, verdict: Verdict) -> None:
+    """Add the signs of how the ranks have diverged. Each of `verdict.paths` is a group of ranks at one place."""
     if verdict.failure is not None and is_refused_by_ddp(verdict.failure):
         evidence.signs.add(Sign.REFUSED_BY_DDP)
     if any(path.module for path in verdict.paths):
         evidence.signs.add(Sign.SHARDED_MODULE)
+    # `inside` is the library function below the user's line. `bytes` is set only if the sizes differ.
     places = {(path.where, path.inside, path.step) for path in verdict.paths}
     if len(places) == 1 and all(path.bytes is not None for path in verdict.paths):
         evidence.signs.add(Sign.ONLY_SIZES_DIFFER)
@@ -258,6 +270,7 @@ def _find_timeout(incident: Incident) -> Failure | None:
     stall = incident.suspected
     if stall is None or not stall.timed_out:
         return None
+    # zrun noticed first. The script's timeout was reached too, if it is no longer than the limit that zrun applied.
     for failure in incident.failures:
         if 0 < failure.measurements.get("timeout_s", 0) <= stall.timeout_s:
             return failure
@@ -299,6 +312,7 @@ def _describe_timeout(waiter: Failure) -> dict[str, str]:
     if not group_timeout_s:
         setting = "the timeout of init_process_group, or of the call that waited"
     elif abs(seconds - group_timeout_s) >= 1:
+        # The error states another timeout than the one that the rank has recorded for its group.
         setting = "the timeout of the call or the group that waited"
     return {"timeout": f" of {format_seconds(seconds)}" if seconds else "", "setting": setting}
 
@@ -317,6 +331,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     steps = find_gpu_steps(job, failure)
     fillers = find_fillers(figures, steps)
     option = _ALLOCATOR_OPTION.search(failure.message or "")
+    # The remedy for fragmentation is this option, so it is advised only if torch suggests it and it is still off.
     if option is None or failure.measurements.get("expandable_segments"):
         fillers.discard(Filler.FRAGMENTATION)
     if job.quarantined and Sign.REPEATS in evidence.signs:  # the next batch has not fitted either
@@ -338,15 +353,20 @@ def find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
 
     A retry that resumes just before the failing step has measured none, but the attempt before it has.
     """
-    earlier = [
+    # Only the attempts since the latest launch or resume count.
+    earlier_failures = [
         incident.verdict.failure
         for incident in job.incidents
         if incident.attempt > job.launched_after and incident.verdict
     ]
-    alike = [
-        other for other in earlier if other is not None and (other.code, other.step) == (failure.code, failure.step)
+    same_failures = [
+        other
+        for other in earlier_failures
+        if other is not None and (other.code, other.step) == (failure.code, failure.step)
     ]
-    return next(filter(None, (other.measurements.get("gpu_steps") for other in (failure, *reversed(alike)))), None)
+    return next(
+        filter(None, (other.measurements.get("gpu_steps") for other in (failure, *reversed(same_failures)))), None
+    )
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
@@ -371,10 +391,11 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
 
 def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:
     """Return whether an earlier attempt has passed the point of this failure."""
-    reached = max((attempt.reached for attempt in job.attempts if attempt.number < incident.attempt), default=0)
+    furthest_step = max((attempt.reached for attempt in job.attempts if attempt.number < incident.attempt), default=0)
     if when is When.START:
-        # An error after the training comes before the first step too, if the resumed attempt has no step left.
+        # A resumed attempt with no step left goes straight to the code after the training, so an error there looks like
+        # one at the start. Then an attempt that did train has failed with the same signature (`same_as`).
         trained = {attempt.number for attempt in job.attempts if attempt.has_trained}
         signatures = {other.verdict.same_as for other in job.incidents if other.verdict and other.attempt in trained}
-        return reached > 0 and failure_signature(failure) not in signatures
-    return failure.step is not None and reached > failure.step
+        return furthest_step > 0 and failure_signature(failure) not in signatures
+    return failure.step is not None and furthest_step > failure.step

@@ -15,7 +15,12 @@ from zrun.decisions.job.state import Incident, Job
 class Row(NamedTuple):
     """One piece of advice, with the phase and the sign that it needs.
 
-    A phase or a sign of None matches any. The text's fields are keys of `Evidence.words`.
+    A phase or a sign of None matches any. The text's fields are filled from `Evidence.words`, for example:
+
+        {at}          " at train.py:52", or nothing if no line is to blame
+        {suspects}    "look for a cache in the dataset"
+        {timeout}     " of " and the timeout's length, or nothing
+        {setting}     "watchdog.patience", or where the script sets its timeout
     """
 
     when: When | None
@@ -31,6 +36,7 @@ _MORE_MEMORY: Final = "give the job more memory"
 _LARGER_SHM: Final = "enlarge /dev/shm (--shm-size for Docker, or a volume in memory on Kubernetes)"
 _RAISE_TIMEOUT: Final = "raise the script's own collective timeout{timeout} ({setting})"
 
+# Each row is Row(phase, sign, text). A `Filler` is a sign that says what has filled the GPU.
 TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
     Cause.GPU_MEMORY: (
         Row(None, Sign.LEAK, "{suspects}"),

@@ -93,6 +93,7 @@ class _RankHistory:
     active_at: float = -math.inf
     own_phase: str = ""
     rate: CollectiveRate = field(default_factory=CollectiveRate)
+    """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,13 +119,13 @@ class _Suspicion:
 
         A stall that has moved to or from a device or the script's own code also counts, unless `other` is proved.
         """
-        same = self.culprits == other.culprits and self.event.provable is other.event.provable
-        slowed = (self.event.kind == "slow") is not (other.event.kind == "slow")
+        same_suspects = self.culprits == other.culprits and self.event.provable is other.event.provable
+        slowness_changed = (self.event.kind == "slow") is not (other.event.kind == "slow")
         moved = (self.event.on_device, self.event.own_code) != (other.event.on_device, other.event.own_code)
         if moved and not other.event.provable:
             return True
-        activity = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
-        return same and (activity or slowed)
+        activity_changed = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
+        return same_suspects and (activity_changed or slowness_changed)
 
 
 class HangDetector:
@@ -254,6 +255,7 @@ class HangDetector:
 
         self._update_history(rows, now)
         names = phase_names or {}
+        # Work out which collective each stalled GPU waits in.
         positions = resolve_waits(rows, standings or {})
         running = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._learn(running, resumed_step, names)
@@ -261,9 +263,9 @@ class HangDetector:
             self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), positions.get(row.rank, ()), now)
             for row in running
         ]
-        waited_for = any(observed.inside for observed in live_ranks)
+        is_any_in_collective = any(observed.inside for observed in live_ranks)
         live_ranks = [
-            self._without_steps(observed, now) if waited_for and not observed.row.step else observed
+            self._without_steps(observed, now) if is_any_in_collective and not observed.row.step else observed
             for observed in live_ranks
         ]
         live_ranks = [self._after_training(observed, others_ended=len(running) < len(rows)) for observed in live_ranks]
@@ -279,6 +281,7 @@ class HangDetector:
             suspicion = suspicion or self._check_communicator(live_ranks, errors or {})
             # The others may be waiting legitimately for an unmonitored rank.
             has_unmonitored_rank = any(RowFlag.UNSEEN in row.flags for row in running)
+            # After a rank has exited, the others' wait is left to `_check_early_exit`.
             exit_explains_wait = len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks)
             if suspicion is None and not has_unmonitored_rank and not exit_explains_wait:
                 suspicion = self._check_timeout(live_ranks) or self._check_stalled(live_ranks, now)
@@ -310,8 +313,8 @@ class HangDetector:
 
     def _learn(self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str]) -> None:
         """Learn durations from the slowest rank. Time under suspicion does not count as step time."""
-        longest = 0.0
-        index = 0
+        longest_step_s = 0.0
+        steps_since_first = 0
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first_step:
@@ -320,28 +323,33 @@ class HangDetector:
                 is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
                 history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
 
+            # Once a new step has begun, `step_s` is the duration of the previous one. A debugged step is passed over.
             if row.step > max(history.step, history.first_step, self._debugged_step + 1):
-                index = max(index, row.step - history.first_step)
-                longest = max(longest, row.step_s)
+                steps_since_first = max(steps_since_first, row.step - history.first_step)
+                longest_step_s = max(longest_step_s, row.step_s)
                 if history.phase is Phase.STEP and self._active is None:
-                    longest = max(longest, history.quiet_s)
+                    longest_step_s = max(longest_step_s, history.quiet_s)
 
-            own = names.get(row.rank, "")
-            if (row.phase, own) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
+            own_phase = names.get(row.rank, "")
+            # When the rank has left an evaluation, a save or a custom phase, learn how long that took.
+            if (row.phase, own_phase) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
                 # The rank's last report may be one heartbeat old.
                 self.limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
             history.step = row.step
             history.phase = row.phase
             history.phase_age_s = row.phase_age_s
-            history.own_phase = own
+            history.own_phase = own_phase
 
-        if longest > 0:
-            self.limits.record_step(longest, index)
+        if longest_step_s > 0:
+            self.limits.record_step(longest_step_s, steps_since_first)
 
     def _observe(
         self, row: RankRow, node: str, own_phase: str, standings: Sequence[GroupPosition], now: float
     ) -> ObservedRank:
-        """Return the rank with its quiet time and its limit. Entering or leaving a collective counts as progress."""
+        """Return the rank with its quiet time and its limit, and record that time and any work in its history.
+
+        Entering or leaving a collective counts as progress.
+        """
         history = self._ranks[row.rank]
         quiet = row.age_s
         if RowFlag.RECORDER in row.flags and row.coll_seq:
@@ -352,13 +360,16 @@ class HangDetector:
         if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
             history.active_at = now
 
-        warm = row.step < history.first_step + WARM_UP
-        limit = self.limits.of(row.phase, warm, own_phase)
+        is_warming_up = row.step < history.first_step + WARM_UP
+        limit = self.limits.of(row.phase, is_warming_up, own_phase)
         stages = self.stages.get(row.rank, ())
         return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
 
     def _without_steps(self, observed: ObservedRank, now: float) -> ObservedRank:
-        """Apply the collective-rate timeout to a rank whose apparent setup is a loop without an optimizer."""
+        """Give a rank that shows no steps a limit that is based on the time between its collectives.
+
+        A loop without an optimizer never seems to leave its setup. A setup limit that the user has set stays in force.
+        """
         history = self._ranks[observed.rank]
         limit = history.rate.limit()
         is_in_setup = observed.row.phase in {Phase.BOOT, Phase.SETUP}
@@ -483,6 +494,7 @@ class HangDetector:
         waiting = {observed.rank for observed in diagnosis.waiting or diagnosis.culprits}
         overdue = [observed for observed in overdue if observed.rank in waiting]
 
+        # The others may wait for a rank in a phase with a long limit, such as an evaluation. That extends the timeout.
         longest_phase = max((observed.limit for observed in live_ranks), key=lambda limit: limit.seconds)
         limit = wait_limit(self._watchdog, self.collective, longest_phase)
         waited = max((observed.quiet_s for observed in overdue), default=0.0)
@@ -514,6 +526,7 @@ class HangDetector:
         alive = [observed for observed in live_ranks if observed.row.state != "T"]
         overdue = any(observed.over for observed in alive)
         may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in alive)
+        # A stopped rank is left to `_check_stopped`.
         if not (overdue or may_mismatch) or len(alive) < len(live_ranks):
             return None
 
@@ -556,6 +569,7 @@ class HangDetector:
             suspects = format_ranks(observed.rank for observed in culprits)
             work.append(f"the CPU is busy, and no rank is waiting for {suspects}")
         waits: list[str] = []
+        # A patience that the user has set is not extended for deliberate waits.
         if not provable and self._watchdog.patience_s is None:
             waits = self._signs_of_waiting(diagnosis, live_ranks)
 
@@ -631,6 +645,8 @@ class HangDetector:
         first = diagnosis.culprits[0]
         ranks = [observed.rank for observed in diagnosis.culprits]
         on_device = any(observed.device_stalled and observed.row.state != "T" for observed in diagnosis.culprits)
+        # The host of a stalled GPU has run ahead to a later batch. In a deadlock or mismatch with several candidates,
+        # the first rank is an arbitrary one.
         batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
         if diagnosis.kind == "mismatched":
             because = [reason for reason in because if reason not in text]
@@ -683,9 +699,11 @@ class HangDetector:
         if standing.event.kind in {"stopped", "node-frozen"}:
             return any(observed.row.state != "T" for observed in suspects)
         if standing.event.kind == "slow":
+            # A slow rank has been making progress all along. What counts is that a waiting rank has moved.
             return any(
                 observed.quiet_s < _SLOW_S for rank, observed in live_ranks.items() if rank not in standing.culprits
             )
+        # A quiet time that has become shorter has started over since the report.
         return any(
             observed.quiet_s < standing.quiet_s[observed.rank] and observed.row.state != "T" for observed in suspects
         )
@@ -697,6 +715,7 @@ class HangDetector:
         self._active = None
 
         pause = event.blind_s + (now - self._reported_at)
+        # The excluded kinds say nothing about how long the script pauses by itself.
         if event.kind not in {"stopped", "node-frozen", "early-exit", "slow"}:
             self.limits.record_pause(pause)
 
@@ -740,5 +759,9 @@ def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[Observe
 
 
 def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
+    """Find the culprits from the GPUs' positions, or else from the hosts', and correct that for ranks in meetings.
+
+    If all ranks are stuck alike, `narrow_suspects` picks those in state D or blocked on the GIL.
+    """
     diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)
     return narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))

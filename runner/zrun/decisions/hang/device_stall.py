@@ -32,29 +32,34 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
     if not stalled:
         return standings
 
-    known: dict[int, list[GroupPosition]] = {}
+    reliable: dict[int, list[GroupPosition]] = {}
     for rank, positions in standings.items():
         if rank in rows:
-            known[rank] = [position for position in positions if _is_known(position, rows[rank])]
+            reliable[rank] = [position for position in positions if _is_known(position, rows[rank])]
 
-    least: dict[int, int] = {}  # by group, the newest collective that all members have reached
-    for positions in known.values():
+    reached_by_all: dict[int, int] = {}  # by group, the newest collective that all members have reached
+    for positions in reliable.values():
         for standing in positions:
-            least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
+            reached_by_all[standing.group] = min(
+                standing.sequence, reached_by_all.get(standing.group, standing.sequence)
+            )
 
-    for rank in stalled & known.keys():
+    for rank in stalled & reliable.keys():
         ahead = [
-            position for position in known[rank] if position.on_device and position.sequence > least[position.group]
+            position
+            for position in reliable[rank]
+            if position.on_device and position.sequence > reached_by_all[position.group]
         ]
+        # The device waits in none of its other groups, whatever its host has entered there.
         others = [
             replace(position, inside=False, blocking=False, oldest=None)
-            for position in known[rank]
+            for position in reliable[rank]
             if position not in ahead
         ]
         others.sort(key=lambda standing: standing.on_device)
         # The wait graph takes a rank's last position as its newest, so the collectives that it waits in come last.
-        known[rank] = others + [_inside_oldest(standing, least[standing.group] + 1) for standing in ahead]
-    return known
+        reliable[rank] = others + [_inside_oldest(standing, reached_by_all[standing.group] + 1) for standing in ahead]
+    return reliable
 
 
 def _is_known(standing: GroupPosition, row: RankRow) -> bool:
@@ -84,6 +89,7 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     if mismatch := _find_mismatch(live_ranks):
         return mismatch
 
+    # Follow the waits across the groups. The cause's `culprits` are the ranks at which they end.
     cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
     awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
     free = [observed for observed in live_ranks if not observed.blocked]
@@ -101,12 +107,16 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
         return Diagnosis.among(live_ranks, "stalled-in-collective", live_ranks, [reason])
+    # Every awaited rank is blocked itself. If it has not arrived, then its device is stuck before the collective.
     kind = "device-stuck" if cause.kind == "not-arrived" else cause.kind
     return Diagnosis.among(live_ranks, kind, awaited, cause.because)
 
 
 def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
-    """Return the collectives at the position of a group's slowest device, if they differ there."""
+    """Find a group whose devices disagree about the collective that its slowest device has reached.
+
+    Returns each rank's version of that collective, or nothing if all groups agree.
+    """
     groups: dict[int, dict[int, GroupPosition]] = defaultdict(dict)
     for rank, positions in standings.items():
         for standing in positions:
@@ -139,9 +149,9 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     group_size = sum(
         standing.group == group and standing.on_device for observed in live_ranks for standing in observed.standings
     )
-    [(usual, count)] = Counter(standing.op for standing in positions.values()).most_common(1)
-    odd = {rank for rank, standing in positions.items() if standing.op != usual}
-    named = odd if odd and 2 * count > group_size else positions.keys()
-    culprits = [observed for observed in live_ranks if observed.rank in named]
+    [(usual_op, usual_count)] = Counter(standing.op for standing in positions.values()).most_common(1)
+    deviating_ranks = {rank for rank, standing in positions.items() if standing.op != usual_op}
+    blamed_ranks = deviating_ranks if deviating_ranks and 2 * usual_count > group_size else positions.keys()
+    culprits = [observed for observed in live_ranks if observed.rank in blamed_ranks]
     diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, cause.because)
     return replace(diagnosis, certain=True, sides=cause.sides)

@@ -49,8 +49,11 @@ def consider_meetings(
     culprits = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
     ahead = [observed for observed in absent if observed.blocked]
     if ahead and not culprits:
+        # All the blamed ranks are in the meeting, while others are blocked outside it. They seem to wait for each
+        # other.
         return _diagnose_skipped_collective(live_ranks, ahead, diagnosis.culprits)
 
+    # Prefer the culprits that wait for nothing, then any culprit outside the meeting, then all absent ranks.
     culprits = [culprit for culprit in culprits if not culprit.blocked] or culprits or absent
     if culprits[0].device_stalled:
         return Diagnosis.among(live_ranks, "device-stuck", culprits)
@@ -72,22 +75,24 @@ def _are_comparable(live_ranks: Sequence[ObservedRank], positions: Mapping[int, 
 def _prove_different_meetings(
     live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis | None:
-    parties: dict[int, list[int]] = {}
+    """Return a certain diagnosis if the ranks wait in two or more different meetings."""
+    ranks_by_channel: dict[int, list[int]] = {}
     for observed in live_ranks:
         if channel := positions[observed.rank].channel:
-            parties.setdefault(channel, []).append(observed.rank)
-    if len(parties) < 2:
+            ranks_by_channel.setdefault(channel, []).append(observed.rank)
+    if len(ranks_by_channel) < 2:
         return None
 
-    reason = f"different waits of zrun's for all ranks: {'; '.join(map(format_ranks, parties.values()))}"
+    reason = f"different waits of zrun's for all ranks: {'; '.join(map(format_ranks, ranks_by_channel.values()))}"
     culprits = [observed for observed in live_ranks if positions[observed.rank].channel]
     diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, [reason])
-    return replace(diagnosis, certain=True, sides=[ranks[0] for ranks in parties.values()])
+    return replace(diagnosis, certain=True, sides=[ranks[0] for ranks in ranks_by_channel.values()])
 
 
 def _prove_skipped_collective(
     live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis | None:
+    """Return a certain diagnosis if a rank waits in a collective that a rank in the meeting has not entered."""
     # A stalled device may yet reach a collective that its host has enqueued.
     in_meeting = [
         observed for observed in live_ranks if positions[observed.rank].channel and not observed.device_stalled
@@ -102,6 +107,7 @@ def _prove_skipped_collective(
     ahead = []
     for observed in live_ranks:
         awaited = _find_awaited(observed, positions[observed.rank], last_step)
+        # The default makes this false for a group in which no rank of the meeting has a known position.
         if awaited is not None and awaited.sequence > reached.get(awaited.group, awaited.sequence):
             ahead.append(observed)
     if not ahead:

@@ -31,7 +31,7 @@ NCCL_TIMEOUT_S: Final = 600.0
 Scripts are written to get by with torch's default timeout for NCCL, so without proof zrun is never quicker.
 """
 _GIL_FACTOR: Final = 2.0
-"""Native calls that hold the GIL return more often than other stalls end."""
+"""Multiplies the patience for a rank in a native call that holds the GIL, because such calls often do return."""
 _V1_REPEATED_S: Final = 120.0
 """Under the first policy version, the minimum for a stall that has also ended the previous attempt."""
 
@@ -59,6 +59,7 @@ def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
     if job.policy < Policy.V2:
         return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
 
+    # The factor multiplies the ordinary minimum, but not the 10 minutes for the script's own code.
     least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
     return min(max(least, _restart_cost_s(job, event, now)), full_patience_s(job, event))
 
@@ -72,12 +73,16 @@ def full_patience_s(job: Job, event: Suspected) -> float:
     if job.policy < Policy.V2:
         return NCCL_TIMEOUT_S
     explicit = job.spec.watchdog.collective_s if job.spec is not None else None
+    # The event's timeout is 0 if it is unknown. DEFAULT_S is torch's default of 30 minutes.
     timeout = explicit or max(event.timeout_s or DEFAULT_S, NCCL_TIMEOUT_S)
     return max(timeout, _explicit_s(job) or 0.0)
 
 
 def stalled_here_before(job: Job, event: Suspected) -> bool:
-    """A stall that recurs is probably part of the script. Lines are compared where known, and steps otherwise."""
+    """Return whether an unproved stall has occurred at this place before, and so is probably part of the script.
+
+    Source lines are compared where they are known, and steps otherwise.
+    """
     earlier = [
         incident.suspected
         for incident in job.incidents
@@ -85,12 +90,14 @@ def stalled_here_before(job: Job, event: Suspected) -> bool:
     ]
     if event.where and any(stall.where == event.where for stall in earlier):
         return True
+    # No line has matched. So if this stall and the last both have a line, they are at different places.
     lines_differ = event.where and earlier and earlier[-1].where
     return not lines_differ and _ended_here_before(job, event)
 
 
 def _ended_here_before(job: Job, event: Suspected) -> bool:
-    """Was the previous attempt ended on suspicion at this step or a later one?"""
+    """Return whether the previous attempt was ended for an unproved hang, at this step or a later one."""
+    # An incident's `suspicion` stays true only if it has not ended the attempt.
     previous = [
         incident for incident in job.incidents if incident.attempt == job.attempt - 1 and not incident.suspicion
     ]
@@ -113,17 +120,18 @@ def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
         return 0.0
 
     stalled_at = now - event.blind_s
-    began = attempt.resumed_step or 0
-    completed = (event.step or 0) - 1
-    if attempt.started_at is None or completed <= began:
+    resumed_step = attempt.resumed_step or 0
+    completed_step = (event.step or 0) - 1
+    if attempt.started_at is None or completed_step <= resumed_step:
+        # No step has been completed, so a restart would repeat all that the attempt has done.
         return stalled_at - attempt.ordered_at
 
-    saved = max(
-        began,
+    saved_step = max(
+        resumed_step,
         event.snapshot_step,
         *(checkpoint.step for checkpoint in job.checkpoints if checkpoint.attempt == attempt.number),
     )
-    unsaved_share = max(0, completed - saved) / (completed - began)
+    unsaved_share = max(0, completed_step - saved_step) / (completed_step - resumed_step)
     return attempt.started_at - attempt.ordered_at + unsaved_share * (stalled_at - attempt.started_at)
 
 

@@ -21,6 +21,7 @@ from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.hang.wait_graph import find_wait_cause
 
 BUSY_CPU: Final = 0.8
+"""The cores from which a rank is described as busy, even if its main thread is not running."""
 _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node-frozen", "early-exit"}
 """The kinds of diagnosis that have evidence against each of their culprits."""
 _MAX_LISTED_RANKS: Final = 4
@@ -132,7 +133,9 @@ class Diagnosis:
     @property
     def free(self) -> list[ObservedRank]:
         """The culprits that neither a collective nor their device keeps from running the script's code."""
-        overtaken = self.kind in {"behind", "inconclusive"}  # and so inside an asynchronous collective at most
+        # In these kinds, other ranks have overtaken the culprit, so a collective that it is inside counts as an
+        # asynchronous one, which does not hold it. A pipeline stage, too, can compute during a send or receive.
+        overtaken = self.kind in {"behind", "inconclusive"}
         hosts = [observed for observed in self.culprits if not observed.device_stalled]
         return [
             observed
@@ -156,8 +159,8 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     if recorded and all(observed.standings for observed in live_ranks):
         cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
 
-    paired = {observed.rank for observed in live_ranks if observed.in_point_to_point}
-    if recorded and paired and (cause is None or paired.intersection(cause.culprits)):
+    point_to_point_ranks = {observed.rank for observed in live_ranks if observed.in_point_to_point}
+    if recorded and point_to_point_ranks and (cause is None or point_to_point_ranks.intersection(cause.culprits)):
         return _diagnose_point_to_point(live_ranks)
     if cause is not None:
         culprits = [observed for observed in live_ranks if observed.rank in cause.culprits]
@@ -202,6 +205,7 @@ def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     named = {observed.rank for observed in culprits}
     waiting = [observed for observed in live_ranks if observed.rank not in named]
 
+    # The culprits are clear if they wait for nothing, or if there is only one.
     if waiting and (free or len(culprits) == 1):
         return Diagnosis("not-arrived", culprits, waiting)
     if waiting or any(observed.stages for observed in live_ranks):
@@ -210,6 +214,7 @@ def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
 
 
 def _classify_uniform_stall(live_ranks: Sequence[ObservedRank], inside: bool) -> str:
+    """Return the kind of a stall in which no rank lags. With `inside`, all ranks are in a collective."""
     if inside:
         ops = {observed.row.coll_op for observed in live_ranks}
         return "mismatched" if len(ops) > 1 and not ops & POINT_TO_POINT else "stalled-in-collective"
@@ -225,6 +230,7 @@ def collective_of(diagnosis: Diagnosis) -> str | None:
             for observed in placed
             if observed.recorded and observed.row.coll_seq and not observed.row.meeting
         )
+        # The culprits' last collective is worth naming only if one of them is still blocked.
         if places and (group is diagnosis.waiting or any(observed.blocked for observed in group)):
             return places.most_common(1)[0][0]
     return None
@@ -244,9 +250,9 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     because = "; ".join(diagnosis.because)
     who = format_ranks(observed.rank for observed in culprits)
     others = f"{len(_without_bystanders(waiting))} of {total} ranks"
-    alike = who
+    who_or_all = who
     if len(culprits) == total:
-        alike = f"all {total} ranks" if total > 1 else "the only rank"
+        who_or_all = f"all {total} ranks" if total > 1 else "the only rank"
 
     place = collective_of(diagnosis)
     duration = f"{min(observed.quiet_s for observed in culprits):.1f} s"
@@ -271,7 +277,7 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
         case "device-stuck":
             return f"{others} in {place}; the device of {who} is stuck before it{details}"
         case "stalled-in-collective" if culprits[0].device_stalled:
-            return f"{alike} stalled for {duration} after reaching {place}{first_details}"
+            return f"{who_or_all} stalled for {duration} after reaching {place}{first_details}"
         case "stalled-in-collective":
             return f"all {total} ranks in {place} for {duration} without completing it{first_details}"
         case "mismatched":
@@ -284,9 +290,9 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
         case "inconclusive":
             return f"{who} without progress for {duration} with no clear cause: {because}{details}"
         case "all-in-loader":
-            return f"{alike} in the data loader for {duration}{first_details}"
+            return f"{who_or_all} in the data loader for {duration}{first_details}"
         case "all-stuck":
-            return f"{alike} without progress for {duration}, none in a collective{first_details}"
+            return f"{who_or_all} without progress for {duration}, none in a collective{first_details}"
         case _:
             furthest = max((observed.row.step for observed in waiting), default=0)
             return f"{who} behind: no progress for {duration}{details}, others at step {furthest}"
@@ -304,6 +310,7 @@ def format_details(group: Sequence[ObservedRank]) -> str:
 
 def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
     """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
+    # The node and the limit are placeholders, which the description does not use.
     observed = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
     if RowFlag.FAILED in row.flags:
         state = "failed"
@@ -347,6 +354,7 @@ def _describe_position(observed: ObservedRank) -> str:
 
 
 def _by_collective(group: Sequence[ObservedRank]) -> str:
+    """List the ranks by their collective: `rank 0 in all_reduce #17; rank 1 in broadcast #17`."""
     places: dict[str, list[int]] = {}
     for observed in group:
         places.setdefault(observed.place, []).append(observed.rank)

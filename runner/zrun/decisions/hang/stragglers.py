@@ -93,6 +93,7 @@ class Straggler:
         return "; ".join(filter(None, clauses))
 
     def to_finding(self, *, over: bool = False) -> Finding:
+        """Return the warning for the user. With `over`, it withdraws the earlier warning."""
         evidence = {key: value for key, value in self.to_dict().items() if key not in {"who", "text"}}
         return Finding("slow", CODE, self.text, subject=self.who, evidence=evidence, over=over)
 
@@ -126,7 +127,7 @@ class _Sample:
         return replace(self, own=own, spent={rank: self.spent[rank] for rank in ranks if rank in self.spent})
 
     def by_stage(self, stages: Iterable[Sequence[int]]) -> "_Sample":
-        """Give the first rank of each stage the stage's usual time, which one slow rank does not move."""
+        """Return a sample with one time for each stage: the median of its ranks, under the number of its first rank."""
         times = {ranks[0]: [self.own[rank] for rank in ranks if rank in self.own] for ranks in stages}
         return _Sample(self.step, {rank: median_low(own) for rank, own in times.items() if own}, self.step_s)
 
@@ -143,7 +144,9 @@ class StragglerDetector:
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=3 * SAMPLES)
         self._accounts: Mapping[int, Account] = {}
+        """Each rank's time account at the previous sample."""
         self.now: list[Straggler] = []
+        """The current stragglers. A parameter named `now` is the time, as usual."""
         self.stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank, if known. Set by the caller."""
         self._since: dict[str, float] = {}
@@ -195,10 +198,11 @@ class StragglerDetector:
             return False
 
         step = min(row.step for row in rows.values())
-        last = self._samples[-1].step if self._samples else 0
-        if step < last:
+        sampled_step = self._samples[-1].step if self._samples else 0
+        if step < sampled_step:
+            # The steps have started over, so the old samples no longer apply.
             self._samples.clear()
-        elif step - last < STEPS // SAMPLES:
+        elif step - sampled_step < STEPS // SAMPLES:
             return False
 
         before = self._accounts
@@ -206,13 +210,13 @@ class StragglerDetector:
         spent = {rank: account.since(before[rank]) for rank, account in self._accounts.items() if rank in before}
         if all(rank in spent and _is_comparable(spent[rank]) for rank in rows):
             step_s = median(account.total_s / account.steps for account in spent.values())
-            idle = {rank: spent[rank].share(Part.RANKS, Part.EVAL, Part.SAVE, Part.ZRUN) for rank in rows}
+            excluded_shares = {rank: spent[rank].share(Part.RANKS, Part.EVAL, Part.SAVE, Part.ZRUN) for rank in rows}
         else:
             spent = {}
             step_s = median(row.step_s for row in rows.values())
-            idle = {rank: row.wait_share or 0.0 for rank, row in rows.items()}
+            excluded_shares = {rank: row.wait_share or 0.0 for rank, row in rows.items()}
 
-        own = {rank: step_s * (1.0 - share) for rank, share in idle.items()}
+        own = {rank: step_s * (1.0 - share) for rank, share in excluded_shares.items()}
         self._samples.append(_Sample(step, own, step_s, spent))
         return True
 
@@ -226,10 +230,11 @@ class StragglerDetector:
         for rank in sorted(recent[-1].own):
             stages.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
 
+        # For each slow rank, the samples of its own stage.
         slow: dict[int, Sequence[_Sample]] = {}
         for ranks in stages.values():
-            peers = [sample.among(ranks) for sample in recent]
-            slow |= dict.fromkeys(_find_slow(peers), peers)
+            peer_samples = [sample.among(ranks) for sample in recent]
+            slow |= dict.fromkeys(_find_slow(peer_samples), peer_samples)
 
         stragglers: list[Straggler] = []
         for node in sorted({nodes.get(rank, "") for rank in slow}):
@@ -244,6 +249,7 @@ class StragglerDetector:
         """Return the latest samples that together span enough steps."""
         samples = list(self._samples)
         for start in range(len(samples) - SAMPLES, -1, -1):
+            # A sample's step is the end of its window, so the first window adds its ten steps to this difference.
             if samples[-1].step - samples[start].step >= STEPS - STEPS // SAMPLES:
                 return samples[start:]
         return []
@@ -254,12 +260,13 @@ def _find_slow(recent: Sequence[_Sample]) -> set[int]:
     if any(len(sample.own) < 2 for sample in recent):
         return set()
 
-    # No rank can be slow without being above the median, and the exact test takes a pass over all ranks.
-    usual = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
+    # `_is_slow` takes a pass over all ranks for each rank. So first keep only the ranks that exceed a cheap lower bound
+    # of the threshold in most samples.
+    thresholds = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
     suspects = [
         rank
         for rank in recent[-1].own
-        if 2 * sum(own.get(rank, 0.0) >= threshold for own, threshold in usual) > len(usual)
+        if 2 * sum(own.get(rank, 0.0) >= threshold for own, threshold in thresholds) > len(thresholds)
     ]
     slow = {rank for rank in suspects if _is_slow(rank, recent)}
     return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
@@ -270,10 +277,10 @@ def _find_slow_stages(
 ) -> list[Straggler]:
     """Return the pipeline stages that are slower than the others. `stages` has the ranks that run the same ones."""
     known = {indices: ranks for indices, ranks in stages.items() if indices}
-    usual = [sample.by_stage(known.values()) for sample in recent]
-    slow = _find_slow(usual)
+    stage_samples = [sample.by_stage(known.values()) for sample in recent]
+    slow = _find_slow(stage_samples)
     return [
-        replace(_summarize(ranks[:1], nodes.get(ranks[0], ""), usual), ranks=tuple(ranks), stages=indices)
+        replace(_summarize(ranks[:1], nodes.get(ranks[0], ""), stage_samples), ranks=tuple(ranks), stages=indices)
         for indices, ranks in known.items()
         if ranks[0] in slow
     ]
@@ -293,6 +300,7 @@ def _summarize(ranks: Sequence[int], node: str, recent: Sequence[_Sample]) -> St
 
 
 def _is_comparable(spent: Account) -> bool:
+    """Whether this part of an account covers some steps, and includes the rank's waits for other ranks."""
     return bool(spent.sees & SEES_WAITS) and spent.steps > 0 and spent.total_s > 0
 
 
@@ -318,7 +326,7 @@ def _per_step(spent: Account) -> dict[str, float]:
 
 
 def _lowest_median(own: Mapping[int, float]) -> float:
-    """Return a lower bound for the median of a rank's peers."""
+    """Return a lower bound for the median of any rank's peers. It is lowest if the slowest rank is left out."""
     return median_low(sorted(own.values())[:-1])
 
 

@@ -22,6 +22,7 @@ import os
 import sys
 
 _FOLDER = os.path.dirname(__file__)
+# This folder makes zrun importable in an interpreter that lacks it, without exposing any other package.
 _RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
 _LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
 _PACKAGES = ("torch.distributed.launcher", "accelerate.commands") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
@@ -30,9 +31,11 @@ _OLDEST = (3, 10)
 
 
 def _import(name):
-    """Import a module of zrun. The script may have files that are named like standard modules."""
+    """Import a module of zrun, after making sure that it gets no user's file in place of a standard module."""
     __import__("zrun.watch.process.own_modules", fromlist=["_"]).avoid_users_modules()
-    return __import__(name, fromlist=["_"])  # this file is no part of core
+    # An import statement would break the rule that zrun.core imports nothing from zrun.worker. With any `fromlist`, the
+    # result is the named module, and not the package `zrun`.
+    return __import__(name, fromlist=["_"])
 
 
 def _call(function, *arguments):
@@ -109,9 +112,11 @@ def _watch():
 
     sys.meta_path.insert(0, _Finder(workdir))
 
-    words = sys.orig_argv[1 : len(sys.orig_argv) - len(sys.argv) + 1]  # the options, and the script or module
+    # For `python -u train.py --lr 1`, these are the interpreter's options and the script: ["-u", "train.py"].
+    words = sys.orig_argv[1 : len(sys.orig_argv) - len(sys.argv) + 1]
     is_launcher = bool(words) and os.path.basename(words[-1]) in _LAUNCHERS
-    # The file `dispatched` announces a process that a tool starts in place of a launcher.
+    # Some tools use a launcher for several GPUs, but run their training file directly for one GPU. The file
+    # `dispatched` announces such a process, which is to run as a job too.
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)
     if not is_launcher and _is_lightning_job(words):
@@ -124,6 +129,7 @@ _this = sys.modules.pop(__name__)
 try:
     __import__(__name__)  # the user's own, which this file has hidden
 except ImportError as _error:
+    # It is no error that the user has no such module. An import that fails inside their module is one.
     if __name__ not in str(_error):
         raise
 finally:
