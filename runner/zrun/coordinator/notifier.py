@@ -24,9 +24,9 @@ from zrun.decisions.views.notifications import Notification, list_notifications
 
 POLL_S: Final = 1.0
 """Polling interval, and the minimum interval between messages to one URL."""
-LAST_S: Final = 20.0
+FINAL_FLUSH_S: Final = 20.0
 """Time for the final messages when no other coordinator will follow."""
-LEAVE_S: Final = 1.0
+HANDOVER_FLUSH_S: Final = 1.0
 """Time for the pending messages at an exit, when the next coordinator can send the rest."""
 _INCLUDED_IN: Final = {"bad_loss": "failed"}
 """A URL that asks for "failed" gets "bad_loss" too: a diverged job is as lost, but never reaches that state."""
@@ -48,7 +48,7 @@ class Notifier:
         """By job: (key of a message, name of the secret with the address)."""
         self._in_flight: dict[tuple[str, str], asyncio.Task[None]] = {}
         """The delivery that is under way on each lane, by (job, name of the secret)."""
-        self._done: dict[str, float | None] = {}
+        self._finished_jobs: dict[str, float | None] = {}
         """Finished jobs with nothing left to send -> their end time."""
         self._is_last_coordinator = False
         self._launch_messages = LaunchMessages(cluster)
@@ -63,7 +63,7 @@ class Notifier:
         """Flush pending messages. With `last`, no coordinator follows, so wait longer and record failures."""
         self._is_last_coordinator = last
         try:
-            async with asyncio.timeout(LAST_S if last else LEAVE_S):
+            async with asyncio.timeout(FINAL_FLUSH_S if last else HANDOVER_FLUSH_S):
                 while self.poll():
                     await asyncio.wait(self._in_flight.values(), return_when=asyncio.FIRST_COMPLETED)
         except TimeoutError:
@@ -76,7 +76,7 @@ class Notifier:
         """Start the deliveries that are due. Returns whether any is in flight."""
         for job in self._cluster.jobs.values():
             # Compare the end times, because a job may have been resumed and have finished again.
-            is_done = job.state.over and self._done.get(job.id, -1.0) == job.state.ended_at
+            is_done = job.state.over and self._finished_jobs.get(job.id, -1.0) == job.state.ended_at
             if is_done or not (job.spec.notify or notifying_job(job)):
                 continue
             try:
@@ -111,7 +111,7 @@ class Notifier:
                     self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret_name, url))
 
         if job.state.over and not has_unsent:
-            self._done[job.id] = job.state.ended_at
+            self._finished_jobs[job.id] = job.state.ended_at
 
     async def _send(self, job: JobRecord, message: Notification, secret: str, url: str) -> None:
         try:

@@ -17,7 +17,7 @@ TRY_S: Final = 10.0
 """Total time limit for one request."""
 KEEP_TRYING_S: Final = 3600.0
 LONGEST_PAUSE_S: Final = 60.0
-_ANSWER_SHOWN: Final = 200
+_EXCERPT_BYTES: Final = 200
 """How many bytes of a refusal's body are kept as the error's text."""
 _JSON: Final = {"content-type": "application/json"}
 _COLOURS: Final = {
@@ -97,18 +97,18 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
             body = b""
             async for piece in answer.aiter_bytes():
                 body += piece
-                if len(body) >= _ANSWER_SHOWN:
+                if len(body) >= _EXCERPT_BYTES:
                     break
 
             # The three codes are Request Timeout, Too Early and Too Many Requests.
             is_transient = answer.status_code >= 500 or answer.status_code in {408, 425, 429}
-            excerpt = body[:_ANSWER_SHOWN].decode("utf-8", "replace")
+            excerpt = body[:_EXCERPT_BYTES].decode("utf-8", "replace")
             return DeliveryResult(
                 delivered=False,
                 status=answer.status_code,
                 error=excerpt,
                 again=is_transient,
-                wait_s=_seconds(answer.headers.get("retry-after", "")),
+                wait_s=_parse_retry_after(answer.headers.get("retry-after", "")),
             )
     except (httpx2.HTTPError, OSError, TimeoutError) as error:
         return DeliveryResult(delivered=False, error=str(error) or type(error).__name__, again=True)
@@ -128,7 +128,7 @@ def _last_result(state: "RetryCallState") -> DeliveryResult:
     return result
 
 
-def _seconds(text: str) -> float:
+def _parse_retry_after(text: str) -> float:
     """Parse a Retry-After header. A date, or a number of more than five digits, gives 0."""
     return float(text) if text.isascii() and text.isdigit() and len(text) < 6 else 0.0
 

@@ -13,7 +13,7 @@ LEFT_OUT_MODULES: Final = "modules-left-out.txt"
 OWN_SAVE_REQUEST: Final = "own-save-request"
 """An empty file in the run directory, which says that zrun itself has asked for the next save."""
 
-# The names of files that instruct a *standby*, a process that imports ahead in order to become a rank quickly.
+# Flags for a *standby*, a process that imports ahead in order to become a rank quickly.
 WANTED: Final = "wanted"
 """Tells a standby not to yield to other work."""
 NO_PRELOAD: Final = "no-preload"

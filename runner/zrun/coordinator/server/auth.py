@@ -65,10 +65,10 @@ class AuthMiddleware:
     ) -> None:
         self._app = app
         self._keys = keys
-        self._wrong = wrong
-        self._open = OPEN_PATHS | set(open_paths)
-        self._names = LOOPBACK | {name.lower() for name in (host, socket.gethostname(), *aliases)}
-        self._any_address = host in {"0.0.0.0", "::"}  # noqa: S104 - compared with, not bound to
+        self._rate_limiter = wrong
+        self._open_paths = OPEN_PATHS | set(open_paths)
+        self._host_names = LOOPBACK | {name.lower() for name in (host, socket.gethostname(), *aliases)}
+        self._is_bound_to_all = host in {"0.0.0.0", "::"}  # noqa: S104 - compared with, not bound to
         self._wall = wall
         self.accepts_agent_token: Callable[[str], bool] = lambda _token: False
         """Recognizes tokens that are valid only for the agent endpoint, which then checks the node name."""
@@ -103,7 +103,7 @@ class AuthMiddleware:
         if method not in {"GET", "HEAD"} and not _is_same_origin(headers, needed=by_cookie):
             return JSONResponse({"error": "cross-origin requests are not allowed"}, 403)
 
-        if scope["path"] in self._open:
+        if scope["path"] in self._open_paths:
             return None
         if grant is not None and not (by_cookie and scope["type"] == "websocket"):  # browsers cannot be agents
             if is_allowed(grant, scope["type"], method, scope["path"]):
@@ -122,7 +122,7 @@ class AuthMiddleware:
         if "authorization" in headers:
             peer = scope["client"][0] if scope.get("client") else ""
             # The wait is 0 while this address is below the limit.
-            wait_s = self._wrong.record_failure(peer, f"wrong token for {scope['path'][:100]}")
+            wait_s = self._rate_limiter.record_failure(peer, f"wrong token for {scope['path'][:100]}")
             if wait_s:
                 return rate_limit_response(wait_s)
         elif scope.get("method") == "GET" and "text/html" in headers.get("accept", ""):
@@ -143,9 +143,9 @@ class AuthMiddleware:
 
     def _host_known(self, host_header: str) -> bool:
         name = _host_of(host_header)
-        if name in self._names:
+        if name in self._host_names:
             return True
-        if not self._any_address:
+        if not self._is_bound_to_all:
             return False
         try:
             ipaddress.ip_address(name)  # DNS rebinding needs a name, so IP addresses are safe

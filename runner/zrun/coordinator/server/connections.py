@@ -22,19 +22,19 @@ class IncompleteRequests:
     """Connections without a whole request, oldest first."""
 
     def __init__(self, most: int = MAX_INCOMPLETE) -> None:
-        self._most = most
-        self._open: OrderedDict[LimitedHttp, None] = OrderedDict()
+        self._max_connections = most
+        self._connections: OrderedDict[LimitedHttp, None] = OrderedDict()
 
     def begins(self, connection: "LimitedHttp") -> None:
         """Record that a request has begun. If too many are then incomplete, abort the oldest one's connection."""
-        self._open[connection] = None
-        self._open.move_to_end(connection)
-        if len(self._open) > self._most:
-            oldest, _ = self._open.popitem(last=False)
+        self._connections[connection] = None
+        self._connections.move_to_end(connection)
+        if len(self._connections) > self._max_connections:
+            oldest, _ = self._connections.popitem(last=False)
             oldest.abort()
 
     def ends(self, connection: "LimitedHttp") -> None:
-        self._open.pop(connection, None)
+        self._connections.pop(connection, None)
 
 
 class LimitedHttp(HttpToolsProtocol):

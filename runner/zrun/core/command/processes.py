@@ -104,17 +104,17 @@ class Escapes:
     def __init__(self, warn: Callable[[str], None], secret_names: Sequence[str] = ()) -> None:
         self._warn = warn
         self._secret_names = secret_names
-        self._look_at = time.monotonic()
+        self._next_look_at = time.monotonic()
         self._reported: set[int] = set()
         self._first_seen: dict[Proc, float] = {}
-        self._own = [os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES]
+        self._host_rank_values = [os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES]
         """The host's own values of the rank variables. A process that has merely inherited them is no rank."""
 
     def look(self) -> None:
         now = time.monotonic()
-        if now < self._look_at:
+        if now < self._next_look_at:
             return
-        self._look_at = now + _LOOK_EVERY_S
+        self._next_look_at = now + _LOOK_EVERY_S
 
         stats = list(filter(None, map(procfs.read_stat, _outside_jobs(os.getpid()))))
         self._first_seen = {stat.proc: self._first_seen.get(stat.proc, now) for stat in stats}
@@ -132,12 +132,12 @@ class Escapes:
         variables = procfs.environ(pid)
         values = [variables.get(name, b"") for name in _RANK_VARIABLES]
         local_rank, world_size, *_ = values
-        return bool(local_rank and world_size) and values != self._own
+        return bool(local_rank and world_size) and values != self._host_rank_values
 
     def _may_join(self, pid: int) -> bool:
         """Whether the process becomes a rank if it joins a process group (worker/spawned/member.py)."""
         variables = procfs.environ(pid)
-        *_, own_run_id = self._own
+        *_, own_run_id = self._host_rank_values
         is_of_torchrun = variables.get(b"TORCHELASTIC_RUN_ID", b"") not in (b"", own_run_id)
         # The variable INVITATION marks a process that a job's script has started.
         return os.fsencode(env.INVITATION) in variables and not is_of_torchrun

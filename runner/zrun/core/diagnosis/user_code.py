@@ -13,15 +13,17 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-_NEVER: Final = ("/site-packages/", "/dist-packages/", "/rank-path/zrun/")
+_NEVER_USER_CODE: Final = ("/site-packages/", "/dist-packages/", "/rank-path/zrun/")
 """Installed packages and zrun are never user code, even if the virtual environment or run is inside the project."""
 _LIBRARY: Final = re.compile(r"^.*?/lib(?:64)?/python\d+(?:\.\d+)?t?/")
 """The standard library of any python."""
 _STDLIB: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", "platstdlib"))
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
-_DUMPED: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE)
+_FAULTHANDLER_FRAME: Final = re.compile(
+    r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE
+)
 """A frame in a dump of faulthandler."""
-_SPIED: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\)$", re.MULTILINE)
+_PY_SPY_FRAME: Final = re.compile(r"^ +(?P<function>\S.*) \((?P<file>.+):(?P<line>\d+)\)$", re.MULTILINE)
 """A frame in a dump of py-spy."""
 _INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _TORCH_FOLDER: Final = re.compile(r"(?<![^/])torch/")
@@ -48,7 +50,11 @@ class UserCode:
         Between a user directory and the standard library, the longer match wins. Unknown paths count as user code.
         """
         # Code without a file has a name such as <string> or <frozen runpy>.
-        if file.startswith(("<", *self.ours)) or any(part in file for part in _NEVER) or self._path_in_torch(file):
+        if (
+            file.startswith(("<", *self.ours))
+            or any(part in file for part in _NEVER_USER_CODE)
+            or self._path_in_torch(file)
+        ):
             return False
         # For example, the user's /project/ may contain /project/conda/lib/python3.12/, whose files are not theirs.
         match = _LIBRARY.match(file)
@@ -107,7 +113,7 @@ def functions_in(text: str) -> list[tuple[str, str]]:
 
 def _find_frames(text: str) -> list[re.Match[str]]:
     main = _main_thread(text)
-    return list(_DUMPED.finditer(main)) or list(_SPIED.finditer(main))
+    return list(_FAULTHANDLER_FRAME.finditer(main)) or list(_PY_SPY_FRAME.finditer(main))
 
 
 def _main_thread(text: str) -> str:

@@ -18,7 +18,7 @@ from zrun.core.ipc import console
 
 MOST: Final = 200
 """The largest number of descriptors on offer. They are sent in one message, for which Linux allows 253."""
-_ANSWERS_S: Final = 10.0
+_FETCH_TIMEOUT_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def fetch() -> None:
         return
     with suppress(OSError):
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(_ANSWERS_S)
+            connection.settimeout(_FETCH_TIMEOUT_S)
             connection.connect(console.address(offer.name))
             received = socket.recv_fds(connection, 1, MOST)[1] if console.is_same_user(connection) else []
 

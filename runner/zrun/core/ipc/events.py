@@ -255,14 +255,14 @@ class RankEventWriter:
 
     def _open(self) -> None:
         self._fd = open_append(self.path)
-        self._file = identify_file(self._fd)
+        self._file_identity = identify_file(self._fd)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
     def write(self, kind: RankEventKind, **fields: Any) -> None:
         """Append one event, with the current Unix time in `at`."""
         line = json.dumps({"kind": kind.value, "at": time.time(), **encodable(fields)}, default=str) + "\n"
         try:
-            if identify_file(self._fd) != self._file:  # the script closed the descriptor and may have reused it
+            if identify_file(self._fd) != self._file_identity:  # the script has closed it, and may have reused it
                 # The socket's number may be the script's by now too, so let go of the socket without closing it.
                 self._socket.detach()
                 self._open()
@@ -278,7 +278,7 @@ class RankEventWriter:
 
     def forget(self) -> None:
         """Release the descriptors in a forked child, to avoid a ResourceWarning."""
-        if identify_file(self._fd) == self._file:
+        if identify_file(self._fd) == self._file_identity:
             self.close()
         else:  # the script has reused the descriptors
             self._socket.detach()

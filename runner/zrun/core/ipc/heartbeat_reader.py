@@ -179,7 +179,7 @@ class HeartbeatReader:
             device=self._device_status(),
             gpu_memory=self._gpu_memory(),
             left_newest=self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0,
-            account=unpack_accounts(self._steady(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
+            account=unpack_accounts(self._read_unlocked(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
             meetings=MeetingPosition(
                 self._u64(layout.MEETINGS_COMPLETED),
@@ -188,14 +188,14 @@ class HeartbeatReader:
             ),
         )
 
-    def _steady(self, at: int, size: int) -> bytes:
+    def _read_unlocked(self, at: int, size: int) -> bytes:
         """Read a record that has no lock, and again if it changes. It is written at most a few times per step."""
         first_copy = self._map[at : at + size]
         second_copy = self._map[at : at + size]
         return first_copy if first_copy == second_copy else self._map[at : at + size]
 
     def _loader(self) -> LoaderInfo | None:
-        raw = self._steady(layout.SLOWEST_LOADER, LOADER.size)
+        raw = self._read_unlocked(layout.SLOWEST_LOADER, LOADER.size)
         if not raw.strip(b"\0"):
             return None
         where, workers, persistent = LOADER.unpack(raw)

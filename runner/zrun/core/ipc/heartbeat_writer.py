@@ -27,7 +27,7 @@ from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.core.ipc.time_keeper import TimeKeeper
 
-_PAIRED: Final = frozenset(layout.OP_CODE[name] for name in POINT_TO_POINT)
+_POINT_TO_POINT_OPS: Final = frozenset(layout.OP_CODE[name] for name in POINT_TO_POINT)
 _PHASES: Final = tuple(layout.Phase)
 _MAX_READS: Final = 1000
 """The retry limit, so that an agent that died in the middle of a write cannot block the rank."""
@@ -277,7 +277,7 @@ class HeartbeatWriter:
         self._coll_seq = sequence = self._coll_seq + 1
         now = time.monotonic()
         group_seq = self._group_seqs.get(group, 0)
-        if op not in _PAIRED:  # the group's other ranks do not see a send or a receive
+        if op not in _POINT_TO_POINT_OPS:  # the group's other ranks do not see a send or a receive
             group_seq += 1
         self._group_seqs[group] = group_seq
 

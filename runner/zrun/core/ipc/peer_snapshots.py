@@ -107,16 +107,16 @@ class MessageCodec:
     def encode(self, value: dict[str, Any]) -> bytes:
         """Encode and sign the next message."""
         text = json.dumps(value, separators=(",", ":")).encode()
-        return MESSAGE_HEADER.pack(len(text), self._proof(text)) + text
+        return MESSAGE_HEADER.pack(len(text), self._next_hmac(text)) + text
 
     def decode(self, proof: bytes, text: bytes) -> dict[str, Any] | None:
         """Decode the next message. Return None if it fails authentication."""
-        if not hmac.compare_digest(self._proof(text), proof):
+        if not hmac.compare_digest(self._next_hmac(text), proof):
             return None
         value = json.loads(text)
         return value if isinstance(value, dict) else None
 
-    def _proof(self, text: bytes) -> bytes:
+    def _next_hmac(self, text: bytes) -> bytes:
         """Count one more message, and return its HMAC. Both directions share the count, because they take turns."""
         self._number += 1
         return hmac.new(self._key, self._nonce + self._number.to_bytes(8, "big") + text, hashlib.sha256).digest()[:16]
@@ -140,7 +140,7 @@ class PeerMemory:
             raise
 
     def _greet(self, key: str) -> MessageCodec:
-        magic, peer_nonce = HELLO.unpack(self._take(HELLO.size))
+        magic, peer_nonce = HELLO.unpack(self._receive_exactly(HELLO.size))
         if magic != MAGIC:
             raise PeerMemoryError(f"{self._where} is not a zrun agent")
         own_nonce = secrets.token_bytes(16)
@@ -183,17 +183,17 @@ class PeerMemory:
 
     def _ask(self, question: dict[str, Any]) -> dict[str, Any]:
         self._socket.sendall(self._codec.encode(question))
-        length, proof = MESSAGE_HEADER.unpack(self._take(MESSAGE_HEADER.size))
+        length, proof = MESSAGE_HEADER.unpack(self._receive_exactly(MESSAGE_HEADER.size))
         if length > MAX_MESSAGE_BYTES:
             raise PeerMemoryError(f"{self._where} sent an invalid response")
-        answer = self._codec.decode(proof, self._take(length))
+        answer = self._codec.decode(proof, self._receive_exactly(length))
         if answer is None or "error" in answer:
             raise PeerMemoryError(
                 f"{self._where}: {answer['error'] if answer else 'the response failed authentication'}"
             )
         return answer
 
-    def _take(self, count: int) -> bytes:
+    def _receive_exactly(self, count: int) -> bytes:
         buffer = bytearray(count)
         self._fill(memoryview(buffer))
         return bytes(buffer)

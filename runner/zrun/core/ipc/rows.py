@@ -16,7 +16,7 @@ ROW: Final = struct.Struct("<IIQQfffffIIIBcHBH?")
 """rank, pid, step, collective sequence, progress age, phase age, step time, collective age, cpu share,
 epoch, ordinal, digest, phase, process state, flags, op, share of waiting (0 = not known, else 1..65535 for 0..1),
 meeting."""
-_SHARE: Final = 65534
+_SHARE_SCALE: Final = 65534
 assert ROW.size == 64, ROW.size
 
 
@@ -116,7 +116,7 @@ class RankRow:
             self.state.encode()[:1],
             self.flags,
             OPS.index(self.coll_op),
-            0 if self.wait_share is None else 1 + round(self.wait_share * _SHARE),
+            0 if self.wait_share is None else 1 + round(self.wait_share * _SHARE_SCALE),
             self.meeting,
         )
 
@@ -163,7 +163,7 @@ class RankRow:
             state=letter,
             flags=RowFlag(flags),
             stopped_s=-cpu if letter == "T" else 0.0,
-            wait_share=(share - 1) / _SHARE if share else None,
+            wait_share=(share - 1) / _SHARE_SCALE if share else None,
             meeting=meeting,
         )
 

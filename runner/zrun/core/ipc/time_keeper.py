@@ -51,7 +51,7 @@ class TimeKeeper:
         self._parts_s = [0.0] * len(Part)
         self._charged_s = 0.0
 
-        self._phase: Part | None = None
+        self._phase_part: Part | None = None
         """EVAL or SAVE during such a phase, and otherwise None."""
         self._phase_mark = 0.0
         self._device_wait = 0.0
@@ -84,13 +84,13 @@ class TimeKeeper:
         self.sees &= ~SEES_WAITS
 
     def enter_phase(self, phase: heartbeat.Phase) -> None:
-        previous_part = self._phase
+        previous_part = self._phase_part
         if previous_part is not None:
             self.charge(previous_part, self._phase_mark)
             self._publish()
-        self._phase = _PART_OF_PHASE.get(phase)
+        self._phase_part = _PART_OF_PHASE.get(phase)
         self._phase_mark = self.mark()
-        self.counts_waits = self._phase is None and self._opened_at is not None
+        self.counts_waits = self._phase_part is None and self._opened_at is not None
 
     def complete_step(self, step: int) -> None:
         """Charge and publish the step that has ended. The first call opens the account."""
@@ -100,10 +100,10 @@ class TimeKeeper:
 
         if self._opened_at is None:
             self._opened_at = self._phase_mark = self._step_mark = time.monotonic()
-            self.counts_waits = self._phase is None
-        elif self._phase is not None:
+            self.counts_waits = self._phase_part is None
+        elif self._phase_part is not None:
             # The step has ended within an evaluation or a save. Charge that phase's time so far.
-            self.charge(self._phase, self._phase_mark)
+            self.charge(self._phase_part, self._phase_mark)
             self._phase_mark = self.mark()
 
         reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]

@@ -66,9 +66,9 @@ class NewLocalFile:
             view = view[count:]
             self._size += count
             if self._size - self._sent >= SENT_AT_ONCE:
-                self._send()
+                self._start_writeback()
 
-    def _send(self) -> None:
+    def _start_writeback(self) -> None:
         """Start writeback and drop written pages from the page cache, to leave the memory to training."""
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._handle, 0, self._size, os.POSIX_FADV_DONTNEED)
@@ -76,7 +76,7 @@ class NewLocalFile:
 
     def finish(self) -> None:
         os.fsync(self._handle)
-        self._send()
+        self._start_writeback()
 
 
 class LocalDisk:

@@ -96,12 +96,12 @@ class ObjectStore:
         raise AssertionError("unreachable")
 
     def folders(self, place: StoragePath) -> list[str]:
-        return sorted(name for name, entry in self._listed(place).items() if entry["type"] == "directory")
+        return sorted(name for name, entry in self._entries(place).items() if entry["type"] == "directory")
 
     def files(self, place: StoragePath) -> dict[str, int]:
-        return {name: int(entry["size"]) for name, entry in self._listed(place).items() if entry["type"] == "file"}
+        return {name: int(entry["size"]) for name, entry in self._entries(place).items() if entry["type"] == "file"}
 
-    def _listed(self, place: StoragePath) -> dict[str, dict[str, Any]]:
+    def _entries(self, place: StoragePath) -> dict[str, dict[str, Any]]:
         """Return the entries directly below `place` by name, without any entry for `place` itself."""
         try:
             entries = self._ask(place, lambda client, key: client.ls(key, detail=True))
@@ -218,7 +218,8 @@ class ObjectStore:
         except FileNotFoundError:
             return 0, 0.0
         entries = list(listing.values())
-        return sum(int(entry["size"]) for entry in entries), max((_changed(entry) for entry in entries), default=0.0)
+        size = sum(int(entry["size"]) for entry in entries)
+        return size, max((_modified_at(entry) for entry in entries), default=0.0)
 
     def free_bytes(self, place: StoragePath) -> int:  # noqa: ARG002 - unlimited
         return -1
@@ -250,7 +251,7 @@ def _key(place: StoragePath) -> str:
     return place.key if isinstance(place, ObjectPath) else str(place)
 
 
-def _changed(entry: dict[str, Any]) -> float:
+def _modified_at(entry: dict[str, Any]) -> float:
     """Return the modification time, whose key varies by client."""
     for name in ("LastModified", "mtime", "updated", "last_modified", "created"):
         value: Any = entry.get(name)

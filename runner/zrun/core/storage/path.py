@@ -20,7 +20,7 @@ _NO_STORES: Final = {
     "local": "omit the scheme for a local path",
     "dir": "omit the scheme for a local path",
 }
-_KNOWN: Final = "for example s3://bucket/runs/a, gs://bucket/runs/a, or a path of a file system that all nodes share"
+_EXAMPLES: Final = "for example s3://bucket/runs/a, gs://bucket/runs/a, or a path of a file system that all nodes share"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -92,14 +92,14 @@ def find_url_problem(text: str) -> str:
     if scheme == "file":
         return "" if rest.startswith("/") else f"a file URL needs three slashes: file:///{rest.lstrip('/')}"
     if scheme in _NO_STORES:
-        return f"{_NO_STORES[scheme]}; {_KNOWN}"
+        return f"{_NO_STORES[scheme]}; {_EXAMPLES}"
 
     bucket = rest.partition("/")[0]
     # A colon and an @ mean KEY:SECRET@BUCKET. An @ alone is allowed, as in Azure's CONTAINER@ACCOUNT.
     if "@" in bucket and ":" in bucket:
         return "credentials in a URL would be stored and displayed; use an environment variable or `secrets`"
     if not _BUCKET.fullmatch(bucket.rpartition("@")[2]):
-        return f"the URL has no bucket; {_KNOWN}"
+        return f"the URL has no bucket; {_EXAMPLES}"
     if any(letter in rest for letter in "*?[]\n#"):
         return "a prefix cannot contain wildcards, `?` or `#`"
     if any(part in {".", ".."} for part in rest.split("/")):

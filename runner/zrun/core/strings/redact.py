@@ -20,7 +20,7 @@ SHORTEST: Final = 4
 LONG_LINE: Final = 8
 """Logs are redacted by line, so each line of this length or more in a multi-line secret is also a secret."""
 MASK: Final = "[secret]"
-_CUT: Final = re.compile(r"(\.\.\.|…)")
+_ELLIPSIS: Final = re.compile(r"(\.\.\.|…)")
 _SECRET_NAME: Final = re.compile(
     r"(?:^|[-_.])(?:token|secret|passw(?:or)?d|pass|passphrase|credentials?|auth|webhook|key|apikey)$|secret|password",
     re.IGNORECASE,
@@ -126,7 +126,7 @@ class Redactor:
     def shortened(self, text: str) -> str:
         """Redact a message that quotes parts of longer texts, so that a secret may begin or end at an ellipsis."""
         # The ellipses are pieces too, so joining the pieces restores them.
-        pieces = _CUT.split(self.text(text))
+        pieces = _ELLIPSIS.split(self.text(text))
         return "".join(self._without_end_of_secret(self.cut(piece)) for piece in pieces)
 
     def _without_end_of_secret(self, text: str) -> str:

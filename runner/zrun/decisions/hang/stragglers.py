@@ -39,7 +39,7 @@ MIN_OWN_TIME_S: Final = 0.002
 """Own time per step below this is too small to compare."""
 _MIN_RANKS_PER_SLOW_NODE: Final = 2
 """A node with at least this many ranks, all slow, is reported as one slow node."""
-_PEERS: Final = 64
+_MAX_PEERS: Final = 64
 """The number of ranks with which a straggler's parts are compared."""
 _PARTS: Final = {
     "data": "waiting for data",
@@ -149,7 +149,7 @@ class StragglerDetector:
         """The current stragglers. A parameter named `now` is the time, as usual."""
         self.stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank, if known. Set by the caller."""
-        self._since: dict[str, float] = {}
+        self._slow_since: dict[str, float] = {}
         """Since when each node has had a straggler."""
         self._last_slow: dict[str, tuple[float, Straggler]] = {}
         """When each straggler was last slow, until its finding is withdrawn."""
@@ -189,8 +189,8 @@ class StragglerDetector:
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
         """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
         slow = [straggler for straggler in self.now if not straggler.stages]
-        self._since = {straggler.node: self._since.get(straggler.node, now) for straggler in slow}
-        return {straggler.node: straggler.text for straggler in slow if now - self._since[straggler.node] >= for_s}
+        self._slow_since = {straggler.node: self._slow_since.get(straggler.node, now) for straggler in slow}
+        return {straggler.node: straggler.text for straggler in slow if now - self._slow_since[straggler.node] >= for_s}
 
     def _take_sample(self, rows: Mapping[int, RankRow], accounts: Callable[[], Mapping[int, Account]]) -> bool:
         """Take a sample if every rank is far enough past the previous one, and return whether one was taken."""
@@ -311,7 +311,7 @@ def _slow_part(ranks: Sequence[int], recent: Sequence[_Sample]) -> tuple[str, fl
         slowest = max(ranks, key=lambda rank: sample.own.get(rank, 0.0))
         if slowest in sample.spent:
             own = _per_step(sample.spent[slowest])
-            peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _PEERS) if rank not in ranks]
+            peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _MAX_PEERS) if rank not in ranks]
             if peers:
                 extras.append({part: own[part] - median(peer[part] for peer in peers) for part in _PARTS})
 
