@@ -57,21 +57,25 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
 
     Args:
         arguments: A script, or `-m` and a module, followed by its arguments.
-        hide_preloaded: A standby's `Preload.hide`.
+        hide_preloaded: Given only by a standby. It takes the preloaded libraries out of sys.modules until the script
+            imports them, and returns whether there were any.
 
     Raises:
         SystemExit: If the script exits or raises an exception.
         KeyboardInterrupt: If the script was interrupted, so that Python ends the process with SIGINT.
 
     """
+    # An *added* rank was started by Lightning's launcher in rank 0. It waits until zrun has admitted it to the job.
     is_added = bool(env.get(env.ADDED_RANK))
     if is_added:
         admission.wait()  # if the attempt is ending, the shim kills this process
 
+    # zrun's own imports must not find a module of the same name in the user's directory.
     with own_modules.without_script_dir():
         rank = _start_rank(arguments)
-        rank.passes_status = is_added
-        host = Host(rank)
+        rank.passes_status = is_added  # an exit status that the script chooses is then no failure
+        host = Host(rank)  # takes over if the script starts a launcher, such as torchrun
+    # The layers have registered functions here, to be called before, around and after the script.
     hooks = script_hooks_of(rank)
     try:
         with own_modules.without_script_dir():
@@ -92,6 +96,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
             for context in hooks.surrounding:
                 layers.enter_context(context)
             script()
+        # The script has returned without an error, but a layer may still object, as to a refused resume.
         if refusal := hooks.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
@@ -115,7 +120,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
 
 
 def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
-    """As without zrun, the caller gets the status of rank 0. This exit is a fault only if the others need this rank."""
+    """Print an added rank's exit status, in place of exiting with it. As without zrun, only rank 0's is passed on."""
     if not isinstance(ending.code, int):
         print(ending.code, file=sys.stderr)
     status = errors_report.exit_code_of(ending)
@@ -123,19 +128,24 @@ def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
 
 
 def _start_rank(arguments: list[str]) -> RankContext:
-    rank, folder = arm()
+    """Connect this process to its agent, and install the layers and their hooks."""
+    rank, folder = arm()  # maps the heartbeat and opens the event file
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
 
     if folder is not None:
         output.reopen(folder, rank.rank)
-        rank.spools = {number: MarkedStream.open(number, inlet_path(folder, rank.rank, number)) for number in (1, 2)}
+        # stdout and stderr get markers, which attribute the output to steps.
+        rank.spools = {
+            descriptor: MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
+            for descriptor in (1, 2)
+        }
         rank.stderr_spool = spool_path(folder, rank.rank, 2)
     output.unbuffer()
 
     if env.get(env.CHECKPOINT_DIR):
         env.put(env.RESUME_STEP, "0")  # unless zrun.state finds a checkpoint
     if rank.heartbeat is not None:
-        rank.script_caller = main.__code__
+        rank.script_caller = main.__code__  # the frame at which the user's part of a stack ends
         atexit.register(script_globals.release_at_teardown)
     for layer in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
         importlib.import_module(f"zrun.{layer}").install(rank)
@@ -178,6 +188,7 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
     """Report `error` and print it as Python would. Return the exception that ends the process."""
     # A refusal is an error of zrun's that replaces the script's outcome in the report, such as a refused resume.
     refusal: BaseException | None = None
+    # An *own exit* is a deliberate exit of a command such as `zrun python tool.py`, whose status is passed on.
     if errors_report.is_own_exit(error) or errors_report.exit_code_of(error) == 0:
         refusal = script_hooks_of(rank).refusal(error)
     elif errors_report.is_failure(error):
@@ -205,8 +216,8 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:
     error.__traceback__ = without_our_frames(error)
-    for link in errors_report.chain(error):
-        hook_frames.remove_from(link)
+    for chained_error in errors_report.chain(error):
+        hook_frames.remove_from(chained_error)
     if errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error):
         _report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.child:
@@ -239,6 +250,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
     # torchrun fills in this placeholder, but standbys and replays start without it.
     arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
+    # The stored command has placeholders for its secrets. Put their values back.
     arguments = reveal_words(arguments, env.snapshot())
     folder = env.get(env.ATTEMPT_DIR)
     if rank.heartbeat is None or not folder:
@@ -247,6 +259,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
 
     launcher_variables.apply(rank)
     descriptors.prepare(rank)
+    # These signals were ignored where the user typed the command, as under nohup.
     for number in env.get(env.IGNORED_SIGNALS).split():
         signal.signal(int(number), signal.SIG_IGN)
     env.drop(env.IGNORED_SIGNALS)

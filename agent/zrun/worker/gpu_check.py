@@ -27,11 +27,11 @@ import torch.distributed as dist
 STEPS: Final = 200
 _FAULT_STEPS: Final = (70, 140)
 _TIMED_TOGETHER: Final = 22
-"""Steps. The median of such blocks ignores the warm-up, but not what zrun does every few steps."""
+"""The steps per timed block. The blocks' median ignores the warm-up, but not what zrun does every few steps."""
 _HANG_CYCLES: Final = 300 * 10**9
 """Two to four minutes, so that the GPU comes back by itself if nothing ends the rank."""
 _PIN_BYTES: Final = 5 << 29
-"""Some kernels refuse to pin more than 2 GiB at once."""
+"""2.5 GiB, because some kernels refuse to pin more than 2 GiB at once."""
 
 
 class CheckTraining:
@@ -54,6 +54,7 @@ class CheckTraining:
         self._generator = torch.Generator(self.device)
 
     def run(self, steps: Iterable[int], before_step: Callable[[int], None] = lambda _: None) -> dict[str, Any]:
+        """Train. Return a hash of the weights, the time per step, and the GPUs on which this rank has a context."""
         times = []
         for step in steps:
             before_step(step)
@@ -63,22 +64,23 @@ class CheckTraining:
             loss.backward()
             self.optimizer.step()
             self.optimizer.zero_grad()
-            loss.item()
+            loss.item()  # waits for the GPU, so that the time includes its work
             times.append(time.perf_counter())
 
-        marks = times[::_TIMED_TOGETHER]
-        blocks = [(end - begin) / _TIMED_TOGETHER for begin, end in pairwise(marks)]
+        block_boundaries = times[::_TIMED_TOGETHER]
+        step_times = [(end - begin) / _TIMED_TOGETHER for begin, end in pairwise(block_boundaries)]
         weights = torch.cat([parameter.detach().cpu().flatten() for parameter in self.model.parameters()])
-        data = bytearray(weights.nbytes)
-        torch.frombuffer(data, dtype=weights.dtype).copy_(weights)
+        weight_bytes = bytearray(weights.nbytes)
+        torch.frombuffer(weight_bytes, dtype=weights.dtype).copy_(weights)
         has_context = getattr(torch._C, "_cuda_hasPrimaryContext", None)  # noqa: SLF001 - no public name
         return {
-            "weights": hashlib.sha256(data).hexdigest(),
-            "step_s": statistics.median(blocks) if blocks else 0.0,
+            "weights": hashlib.sha256(weight_bytes).hexdigest(),
+            "step_s": statistics.median(step_times) if step_times else 0.0,
             "contexts": [gpu for gpu in range(torch.cuda.device_count()) if has_context and has_context(gpu)],
         }
 
     def inject(self, fault: str) -> None:
+        """Kill this rank, or for any other fault, make its GPU hang."""
         if fault == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         torch.cuda._sleep(_HANG_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - no public name
@@ -113,7 +115,7 @@ def _pin_and_fork(device: torch.device) -> dict[str, Any]:
     shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)
     before = _private_bytes_of_a_child()
 
-    buffers = StagingBuffers(unpinned_copies=0)
+    buffers = StagingBuffers(unpinned_copies=0)  # pins its memory for the very first copy
     started = time.perf_counter()
     copy = buffers.copy({0: shard})[0]
     seconds = time.perf_counter() - started
@@ -124,6 +126,7 @@ def _pin_and_fork(device: torch.device) -> dict[str, Any]:
 
 
 def _private_bytes_of_a_child() -> int:
+    """Fork, and return the child's private memory. The child only waits until the pipe is closed."""
     readable, writable = os.pipe()
     if not (child := os.fork()):
         os.close(writable)

@@ -21,7 +21,10 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _SPECIAL_OPTION: Final = re.compile(r"-[^cmEIWX]*(?P<option>[cmEIWX])(?P<value>.*)", re.DOTALL)
-"""Interpreter options that take a value, start the program, or may make zrun unimportable."""
+"""Matches an option that takes a value (-W, -X), starts the program (-c, -m), or may make zrun unimportable (-E, -I).
+
+Other letters may come first: `-uXdev` has the option `X` and the value `dev`.
+"""
 _LONG_WITH_VALUE: Final = "--check-hash-based-pycs"
 
 
@@ -34,6 +37,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     @guard.wrap
     def redirected(path: Any, argv: Any, variables: Any) -> tuple[Any, Any] | None:
+        """Return the arguments and the environment that keep the new program monitored, or None if it cannot be."""
         command = wrap_command(path, argv, python)
         if command is not None:
             return command, add_zrun_to_path(variables, home)
@@ -48,6 +52,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             return execve(path, argv, env)
         argv, env = redirected(path, argv, env) or (argv, env)
         with guard:
+            # The agent then expects no heartbeat until zrun's worker runs in the new program.
             rank.raise_flag(Flag.REPLACED)
         try:
             return execve(path, argv, env)
@@ -86,11 +91,12 @@ def wrap_command(path: Any, arguments: Sequence[Any], python: str) -> list[str] 
     """
     try:
         words = [os.fsdecode(word) for word in arguments]
-        places = [os.fsdecode(path), *words[1:]]
+        # argv[0] can be any name, so `path` takes its place in the search for the interpreter.
+        candidates = [os.fsdecode(path), *words[1:]]
     except TypeError:
         return None  # exec raises its own error
 
-    for index, word in enumerate(places):
+    for index, word in enumerate(candidates):
         if _is_same_python(word, python):
             program_index = _first_of_program(words, index + 1)
             if program_index is None:

@@ -41,6 +41,7 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
         print(f"{sys.executable}: can't open file {str(file.absolute())!r}: {error}", file=sys.stderr)
         raise SystemExit(2) from None
 
+    # Python puts the script's folder first on the path, except under -P or PYTHONSAFEPATH.
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(file.resolve().parent)
     module = _fresh_main()
@@ -52,8 +53,10 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
 
 def load_module(name: str, arguments: list[str]) -> Callable[[], None]:
     """Return a function that runs a module, or a package's `__main__`. Raises SystemExit if it is not found."""
+    # As in Python, argv[0] is "-m" until the module has been found.
     sys.argv[:] = ["-m", *arguments]
     spec = _find(name)
+    # Only a package has search locations.
     if spec is not None and spec.submodule_search_locations is not None:
         name = f"{name}.__main__"
         spec = _find(name)
@@ -100,12 +103,12 @@ def _discard(_: object) -> None:
 
 def without_our_frames(error: BaseException) -> TracebackType | None:
     """Return the traceback without the bootstrap's outer frames."""
-    folders = [f"{Path(__file__).parents[1] / package}/" for package in ("worker", "watch")]
+    zrun_folders = [f"{Path(__file__).parents[1] / package}/" for package in ("worker", "watch")]
     trace = error.__traceback__
-    # A script that does not compile never had a frame of its own.
+    # Keep at least one frame, except for a script that does not compile, which never had a frame of its own.
     while trace is not None and (trace.tb_next is not None or isinstance(error, SyntaxError)):
         file = trace.tb_frame.f_code.co_filename
-        if not file.startswith((*folders, "<frozen")) and file != runpy.__file__:
+        if not file.startswith((*zrun_folders, "<frozen")) and file != runpy.__file__:
             break
         trace = trace.tb_next
     return trace

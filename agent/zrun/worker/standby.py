@@ -48,7 +48,8 @@ def main(arguments: list[str]) -> None:
     """
     node_dir = Path(arguments[0])
     shim_socket = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))
-    inherited.fetch()  # before an imported module can take their numbers
+    # Fetch the descriptors that the rank inherits from the user's command, before an import can take their numbers.
+    inherited.fetch()
     os.set_inheritable(shim_socket.fileno(), False)
 
     try:
@@ -58,6 +59,7 @@ def main(arguments: list[str]) -> None:
         return
     shim_socket.sendall(b"ready\n")
 
+    # Wait for the activation, which carries up to two descriptors (see `_activate`).
     descriptors: list[int] = []
     while not descriptors:  # a request to hurry has none
         message, descriptors, _, _ = socket.recv_fds(shim_socket, _ONE_LINE, 2)
@@ -81,15 +83,17 @@ def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Pre
         return Preload(own_record)
 
     def delays_other_nodes() -> bool:
-        return has_peers and hears_within(shim_socket, 0)
+        """Whether the job has other nodes, and the shim has said that the attempt has failed."""
+        return has_other_nodes and hears_within(shim_socket, 0)
 
-    has_peers = env.of_rank("GROUP_WORLD_SIZE", "1") != "1"
+    has_other_nodes = env.of_rank("GROUP_WORLD_SIZE", "1") != "1"
     is_spare = ANY_NODE_RANK in flags
     is_paced = not (is_spare or WANTED in flags)  # a spare does not train
     record = own_record
     if not own_record.exists():
         record = min(node_dir.parent.glob(f"node-*/{own_record.name}"), default=own_record)
     preload = Preload(record, Pacer(shim_socket).pause) if is_paced else Preload(record)
+    # These are the packages for which an earlier standby has answered "leave out".
     left_out = read_or_empty(node_dir / LEFT_OUT_MODULES).split()
 
     gc.disable()  # its passes over the growing heap would take a sixth of the imports' time
@@ -120,6 +124,7 @@ def _activate(descriptors: list[int], preload: Preload) -> None:
     workdir = Path.cwd()
 
     def start_over() -> None:
+        """Run the rank in a new interpreter, because the preloaded imports do not fit what the script does."""
         os.chdir(workdir)
         os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *config["argv"]], config["env"])  # noqa: S606
 

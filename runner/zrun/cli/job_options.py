@@ -36,9 +36,13 @@ class JobInput:
     text: str
     env_files: Sequence[Path] = ()
     from_files: Mapping[str, str] = field(default_factory=dict)
+    """The variables that the `env_files` set."""
     variables: Sequence[str] = ()
+    """The values of -e, such as `LR=0.1` or `HF_HOME`."""
     overrides: Sequence[str] = ()
+    """The values of --set, such as `nodes=2`."""
     arguments: Sequence[str] = ()
+    """The words after `--`, which are appended to the script's arguments."""
 
     @classmethod
     def read(cls, file: Path, env_files: Sequence[Path], text: str | None = None, **options: Any) -> "JobInput":
@@ -46,7 +50,7 @@ class JobInput:
         return cls(file, read_source(file).text if text is None else text, env_files, from_files, **options)
 
     def load(self, **options: Any) -> JobSpec:
-        """Like `load_job`."""
+        """Return the job, with all changes applied. Further `options` go to `load_job`."""
         return load_job(
             self.file,
             text=self.text,
@@ -66,13 +70,14 @@ class JobInput:
         """Return the request for a batch script that repeats this launch.
 
         The script contains the job file and all options, but no credentials. For those, it reads the .env files again.
+        `zrun` is the executable that the script calls, and `flags` are further options for its `zrun launch`.
         """
         credentials = {
             name
             for name, value in self.from_files.items()
             if name in spec.secret_names or looks_secret(name) or find_secrets((value,))
         }
-        carried = {name: value for name, value in self.from_files.items() if name not in credentials}
+        plain_variables = {name: value for name, value in self.from_files.items() if name not in credentials}
         launch_options = forward_options(self.variables, self.env_files if credentials else (), self.overrides)
         file = self.file.absolute()
         return RenderRequest(
@@ -82,7 +87,7 @@ class JobInput:
             again=(*launch_options, *flags),
             arguments=tuple(self.arguments),
             text=self.text,
-            variables=carried,
+            variables=plain_variables,
         )
 
 

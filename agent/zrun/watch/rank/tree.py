@@ -27,12 +27,13 @@ from zrun.core import env
 
 _CHILDREN: Final = 4
 _TIMEOUT: Final = timedelta(hours=2)
-"""The watchdog detects a hang sooner."""
+"""The longest wait for a peer. It can be this long, because the watchdog detects a hang sooner."""
 _CONNECT_TIMEOUT: Final = timedelta(seconds=90)
 _LENGTH: Final = struct.Struct("<Q")
 _FRAME: Final = 512
 """The size of a message's first transfer, which holds its length and usually all of it."""
 _UNUSED_TAG: Final = 0
+"""Nothing is sent with this tag, so a receive on it always times out. `Tree.close` relies on that."""
 _GREETING_TAG: Final = 1
 _leaked: Final[set[int]] = set()
 _trees: Final[list[tuple[Any, "Tree"]]] = []
@@ -51,7 +52,7 @@ class Channel(Protocol):
 
 def subtrees(ranks: range) -> list[range]:
     """Split a tree, whose root is its first rank, into the trees of that rank's children."""
-    size = max(1, -(-(len(ranks) - 1) // _CHILDREN))
+    size = max(1, -(-(len(ranks) - 1) // _CHILDREN))  # ranks per child, rounded up
     return [ranks[start : start + size] for start in range(1, len(ranks), size)]
 
 
@@ -90,7 +91,8 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[
 
     _, tree = trees[-1]
     channel = tree.channel()
-    return channel, 2 * channel.tag + lasting  # both trees have the same tags
+    # The two trees use the same tags, so ordinary channels get the even numbers and lasting channels the odd ones.
+    return channel, 2 * channel.tag + lasting
 
 
 def disconnect() -> None:
@@ -124,7 +126,9 @@ class Tree:
         self._edges: dict[int, Any] = {}
         """The gloo backend that leads to each peer. Within it, the lower of the two ranks is rank 0."""
         self._sockets: set[tuple[int, str]] = set()
+        """The sockets behind the edges, which `close` shuts down, such as `(17, "socket:[40213]")`."""
         self._tag = _GREETING_TAG
+        """The highest tag in use."""
         self._failure: str | None = None
 
     def connect(self, world_size: int, prefix: str) -> None:
@@ -143,13 +147,16 @@ class Tree:
                 if store.get(key) != b"here":
                     raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
 
+                # An edge is named after its child, which is the higher of its two ranks.
                 edge_store = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
-                before = _open_sockets()
+                # gloo does not tell which socket it opens, so compare the process's sockets before and after.
+                sockets_before = _open_sockets()
+                # The two numbers are this rank's number within the edge, and the edge's size.
                 self._edges[peer] = _gloo()(edge_store, int(peer < self.rank), 2, options)
                 leak_group(self._edges[peer])
                 # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
                 self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
-                if len(opened := _open_sockets() - before) == 1:  # else another thread has opened one too
+                if len(opened := _open_sockets() - sockets_before) == 1:  # else another thread has opened one too
                     self._sockets |= opened
         except RuntimeError as error:
             self.close(str(error))
@@ -173,8 +180,8 @@ class Tree:
             raise RuntimeError(self._failure)
         edge = self._edges[peer]
         try:
-            start = edge.send if send else edge.recv
-            start([torch.frombuffer(data, dtype=torch.uint8)], int(peer > self.rank), tag).wait(_TIMEOUT)
+            start_transfer = edge.send if send else edge.recv
+            start_transfer([torch.frombuffer(data, dtype=torch.uint8)], int(peer > self.rank), tag).wait(_TIMEOUT)
         except RuntimeError as error:
             if self._failure is not None:  # closing looks like a timeout, which is not what happened
                 raise RuntimeError(self._failure) from None

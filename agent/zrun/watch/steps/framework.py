@@ -35,6 +35,7 @@ class FrameworkSteps:
 
     @property
     def _is_source(self) -> bool:
+        """Whether the framework's events count the steps now. They do not outside its loop, or under a Session."""
         return self._training.source is StepSource.FRAMEWORK
 
     def on_train_begin(self, done: int, total: int | None, kind: Script = Script.TRAINER) -> None:
@@ -49,16 +50,18 @@ class FrameworkSteps:
         job_total = total + self._offset if total else None
         if job_total and self._rank.heartbeat is not None:
             self._rank.heartbeat.set_total(job_total)
+        # Despite its name, this event tells the agent of any loop's start.
         self._rank.note(RankEventKind.SESSION, resumed_step=job_done, total_steps=job_total)
         self._training.begin(StepSource.FRAMEWORK, job_done)
 
     def on_step_begin(self, step: int) -> None:
         """Begin `step`, or another micro-batch of it."""
+        # None stands for "a step begins": the listeners learn that the weights will change, but of no optimizer.
         self._training.before_update(None)
         if not self._is_source:
             return
         if step == self._begun:
-            self._rank.progressed()
+            self._rank.progressed()  # shows the watchdog that the rank is alive, without counting a step
         else:
             self._begun = step
             self._training.begin_step(step + self._offset, began_at=time.monotonic())

@@ -56,7 +56,7 @@ class OptimizerSteps:
         self.evaluating = False
         """Phase EVAL was entered by model.eval(), and ends when training continues."""
         self.evaluations = 0
-        """How many of those have ended."""
+        """The number of such evaluations that have ended."""
         self.ignore_steps = False
         """Ignore optimizer steps, because they are not training."""
         self.guard = Guard("step counter", rank.warn)
@@ -92,11 +92,17 @@ class OptimizerSteps:
         self._resume = resume
 
     def training_ended(self) -> bool:
-        """Return whether steps were done, but no optimizer or framework loop remains."""
+        """Return whether steps were done, but no optimizer or framework loop remains.
+
+        `_round` holds the optimizers weakly, so it becomes empty when the script frees them.
+        """
         return self._training.step > 0 and self._is_source and not self._round
 
     def poll(self, at_boundary: bool) -> None:
-        """Detect the end of a training loop, which often frees its optimizer."""
+        """Detect the end of a training loop, which often frees its optimizer.
+
+        Only the watcher thread's calls count. The training thread calls `at_boundary`, when a step or phase ends.
+        """
         heartbeat = self._rank.heartbeat
         if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
             return
@@ -127,6 +133,7 @@ class OptimizerSteps:
             self._in_empty_step = not self._training.step and self._is_empty(optimizer)
             if not self._in_empty_step:
                 self._training.before_update(optimizer)
+            # A new round begins, but no batch read has begun its step.
             if self._rank.ahead and optimizer in self._round:
                 self._begin_next()
         self._running.append(weakref.ref(optimizer))
@@ -139,6 +146,7 @@ class OptimizerSteps:
         if not self._running:  # GradScaler has skipped the update
             self._training.before_update(optimizer)
         self._unwind(optimizer)
+        # An inner optimizer has returned, and the outer one is still running.
         if self._running:
             return
         if self._in_empty_step:
@@ -173,14 +181,16 @@ class OptimizerSteps:
             gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
             awaits_load = self._resume is not None and self._resume.awaits_load()
             if awaits_load or (gradients and not any(group["lr"] for group in groups)):
+                # Of a DTensor, only this rank's shard is read, so that no collective is needed.
                 return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
         return False
 
     def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
         """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
         step = self._training.step
-        begins = done >= step if after_warm_up else not step
-        if done and begins and self._is_source:
+        can_adopt = done >= step if after_warm_up else not step
+        if done and can_adopt and self._is_source:
+            # Batches that have been read already now belong to the step after the checkpoint's.
             if self._rank.batch_record is not None:
                 self._rank.batch_record.renumber(step + 1, done + 1)
             self._rank.part(StepData).resume_at(done + 1)
@@ -207,12 +217,12 @@ class OptimizerSteps:
     def _unwind(self, optimizer: Any) -> None:
         """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
         outer = []
-        for inside in self._running:
-            running = inside()
+        for reference in self._running:
+            running = reference()
             if running is optimizer:
                 break
             if running is not None:
-                outer.append(inside)
+                outer.append(reference)
         self._running = outer
 
     def may_complete_step(self, optimizer: Any) -> bool:
@@ -224,6 +234,7 @@ class OptimizerSteps:
         if not self.may_complete_step(optimizer):
             self._round.add(optimizer)
             return
+        # Begin a new round. A round of one already holds just this optimizer, and can stay.
         if len(self._round) != 1:
             self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
 
@@ -234,6 +245,7 @@ class OptimizerSteps:
 
         self._batch_read = False
         step = self._training.step
+        # No read has begun the step just counted, as with the first one, so the output still lacks its marker.
         if self._output_step < step:
             self._output_step = step
             self._rank.mark_step(step, None, time.time())

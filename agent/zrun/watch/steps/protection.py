@@ -26,9 +26,11 @@ class ProtectionReporter:
 
     def __init__(self, rank: RankContext) -> None:
         self.is_due = True
-        """Something may have changed."""
+        """A fact may have changed, so the Training calls `report` after the next step."""
         self.reread_s = 0
+        """The seconds for which a resume would read data again, or 0 if they are too few to mention."""
         self.missing: list[str] = []
+        """The first few dataset attributes that a resume would not restore."""
         self.has_loaded: Callable[[], bool | None] = lambda: None
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         self.has_early_passes = False
@@ -63,9 +65,11 @@ class ProtectionReporter:
         if self._rank.rank != 0:
             return
 
+        # The first saver decides: it writes either zrun's own state, or the program's checkpoint.
         saver = ""
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
+        # This process was started by the script, or is the script and has formed a group with other processes.
         if loop == "plain" and (self._rank.spawned or self._rank.has_own_peers):
             loop = "spawned"
         elif loop == "plain" and _is_in_generator():

@@ -70,6 +70,7 @@ class PassRecord:
 
     is_stream: bool
     is_ignored: bool
+    """zrun reads this loader for itself (OwnRequests), so no listener is called."""
     in_training_thread: bool = False
     is_evaluation: bool = True
     """Gradients are off, or the rank is in the phase `eval`. Only the other reads can be training data."""
@@ -87,6 +88,7 @@ class PassRecord:
     def note_request(self, iterator: Any, indices: Any) -> None:
         """Record the indices that the iterator is about to load. A listener that replaces them calls this again."""
         kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
+        # Only an iterator with workers has this attribute.
         if hasattr(iterator, "_send_idx"):
             self.in_workers[iterator._send_idx] = kept
         else:
@@ -120,9 +122,12 @@ class Reads:
     def __init__(self) -> None:
         self._listeners: dict[ReadListener, tuple[Patches, RankContext]] = {}
         self._wrappers: dict[str, Patches] = {}
+        """The patch that is in place on `_READ` and on `_REQUEST`, by that name."""
         self._records: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
         self._training: Training | None = None
         self._guard = Guard("following a loader's reads", print)
+
+        # The listeners' functions by kind. `_arrange` builds these lists, so that a read need not sort or filter.
         self._preparing: list[tuple[Guard, Callable[..., None]]] = []
         self._requesting: list[tuple[Guard, Callable[..., Any]]] = []
         self._observing: list[tuple[Guard, Callable[..., Observation]]] = []
@@ -140,7 +145,8 @@ class Reads:
         self._arrange()
 
     def _arrange(self) -> None:
-        """Adapt to the current listeners. The latest one's rank counts, because a forked worker gets its own."""
+        """Rebuild the wrappers and the lists of functions, after a listener has come or gone."""
+        # Use the newest listener's RankContext, because a forked worker installs its features with a new context.
         ranks = [rank for _, rank in self._listeners.values()]
         if ranks and self._training is not training_of(ranks[-1]):
             self._training = training_of(ranks[-1])
@@ -188,7 +194,7 @@ class Reads:
     def _request(self, original: Callable[[Any], Any], iterator: Any) -> Any:
         """Take one batch's indices from the sampler of `iterator`, and let the listeners change them."""
         record = self._records.get(iterator)
-        # Persistent workers keep their iterator for the next pass.
+        # With persistent workers, torch reuses the iterator, so a new pass shows only in its counters being 0 again.
         if record is None or (getattr(iterator, "_send_idx", None) == 0 and not getattr(iterator, "_num_yielded", 0)):
             record = self._begin_pass(iterator)
         if record.is_ignored:
@@ -208,7 +214,8 @@ class Reads:
         for _ in range(record.skip):
             original(iterator)
         indices = original(iterator)
-        if not record.is_stream and _READ in self._wrappers:  # only a read takes them out again
+        # Only `_end_read` removes noted indices, so they would pile up unless reads are wrapped too.
+        if not record.is_stream and _READ in self._wrappers:
             record.note_request(iterator, indices)
 
         for guard, request in self._requesting:
@@ -221,6 +228,7 @@ class Reads:
         return indices
 
     def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
+        """Read one batch through all `serve` functions. Each gets the next inner one, down to `_observe`."""
         read = partial(self._observe, original)
         for serve in self._serving:
             read = partial(serve, read)

@@ -78,6 +78,7 @@ class StopHandler:
 
     def on_step_start(self, step: int) -> None:
         """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""
+        # Hold back the script's own signal handlers, so that zrun can save before they run. See `leave`.
         sigterm.hold_handler(self._rank)
         request = self._rank.stop_request()
         if request is not None and step <= request.step:
@@ -87,6 +88,7 @@ class StopHandler:
         """Return the action that all ranks take after `step`, waiting for the confirmation if necessary."""
         request = self._rank.stop_request()
         give_up_at = 0.0
+        # The loop also ends when the agent withdraws the request, or moves it to a later step.
         while request is not None and request.step == step and request.sequence != self._obeyed:
             if request.confirmed:
                 self._obeyed = request.sequence
@@ -105,8 +107,8 @@ class StopHandler:
     def on_steps_end(self, first: int, last: int) -> StopKind:
         """Like `on_step_end`, for a request that names any step from `first` to `last`."""
         for step in range(first, last + 1):
-            if (request := self.on_step_end(step)) is not StopKind.NONE:
-                return request
+            if (action := self.on_step_end(step)) is not StopKind.NONE:
+                return action
         return StopKind.NONE
 
     def script_handles_stop(self) -> bool:
@@ -118,7 +120,10 @@ class StopHandler:
         self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
 
     def leave(self, *, has_handler: bool) -> None:
-        """End the training after a stop. If the script `has_handler` on any rank, run that instead, and return.
+        """End the training after a stop, normally by exiting.
+
+        `has_handler` says that the script, on any rank, handles the signal that caused the stop. Then this method runs
+        this rank's handler, if it has one, and returns: the script ends in its own way.
 
         Raises:
             SystemExit: With code 0.

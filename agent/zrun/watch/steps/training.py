@@ -45,8 +45,9 @@ from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.stops import StopHandler
 
 _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN})
-"""Phases that a completed step ends. One that is completed within an evaluation or a save is part of it."""
+"""The phases that turn into STEP when a step completes. Any other phase, such as an evaluation or a save, goes on."""
 _POLL_S: Final = 0.5
+"""The interval at which steps run the rank's *pollers*, its periodic checks, once the training is under way."""
 _POLLS_PER_AGE: Final = 30
 """A training that is 3 s old runs its pollers every 3 / 30 s, because several of them wait for its first steps."""
 
@@ -69,7 +70,10 @@ class Training:
         """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
         self.stops = StopHandler(rank)
         self.savers: list[Saver] = []
-        """One that fails may remove itself, and others. So each loop over them checks that a saver is still there."""
+        """A saver that fails may remove itself and others, so each loop checks that a saver is still in the list.
+
+        A saver that `acts_unasked` is called in every step. The others are called only for a stop or save request.
+        """
         self.protection = ProtectionReporter(rank)
         self.stop_step: int | None = None
         """During a stop, the step at which the agent was last told that this rank stops. None before that report."""
@@ -86,13 +90,14 @@ class Training:
         self.saves_for_framework = False
         """A training under Trainer or Lightning owns the job's checkpoints."""
         self.announces_saves = False
-        """A saver reports the script's saves, so they need not be told from its files."""
+        """A saver reports the script's saves, so zrun need not infer them from the files that the script writes."""
 
         self._request = StopKind.NONE
         """What the ranks have agreed to do, until the savers have done it."""
         self._asked_until = 0
         """The last step for which a request was looked up."""
         self._ended_step = 0
+        """The last step for which `end_step` has run."""
         self._step_s = 0.0
         """How long the last step took. It stays as it is during a stop, because it would then include the save."""
         self._is_saving = False
@@ -162,7 +167,7 @@ class Training:
         self._began_at = None
         self._first_step_at = None
         self._poll_at = 0.0
-        self.rank.ahead = False
+        self.rank.ahead = False  # the heartbeat shows no step that has yet to begin
         self.rank.enter_phase(Phase.FIRST_STEP)
 
     # A step
@@ -211,11 +216,11 @@ class Training:
             rank.enter_phase(Phase.STEP)
         if rank.device_steps is not None:
             rank.device_steps.end_step(step)
-        is_due = now >= self._poll_at
-        if is_due:
+        is_poll_due = now >= self._poll_at
+        if is_poll_due:
             self._first_step_at = self._first_step_at or now
             self._poll_at = now + min(_POLL_S, (now - self._first_step_at) / _POLLS_PER_AGE)
-        rank.poll(at_boundary=True, due=is_due)
+        rank.poll(at_boundary=True, due=is_poll_due)
 
         self.step = step
         if rank.heartbeat is not None:
@@ -250,6 +255,7 @@ class Training:
             if saver.acts_unasked and saver in self.savers:
                 with saver.guard:
                     saver.snapshot(last=last)
+        # After a hand-over, the script's own signal handler is in charge of ending the rank.
         if self.has_stopped or sigterm.handed_over(self.rank):
             return
 
@@ -259,9 +265,11 @@ class Training:
             if saver not in self.savers or (request is StopKind.NONE and not saver.acts_unasked):
                 continue
             with saver.guard:
+                # If the saver needs another step, return with `_request` still pending.
                 if not self._save(saver, request, last=last):
                     return
                 if request is StopKind.STOP and not self.has_stopped:
+                    # `on_any_rank` is a collective OR, so that either all ranks exit or none does.
                     has_handler = saver.on_any_rank(self.stops.script_handles_stop())
                     self.has_stopped = True
         self._request = StopKind.NONE
@@ -323,6 +331,7 @@ class Training:
                 if saver in self.savers:
                     with saver.guard:
                         saver.save_requested()
+        # A pending stop is never replaced by a save.
         if request is not StopKind.NONE and self._request is not StopKind.STOP:
             self._request = request
         return self._request

@@ -32,10 +32,12 @@ def find_idle_timer(keeper: TimeKeeper) -> "IdleTimer | None":
             allocated = [torch.cuda.memory_allocated(index) for index in range(torch.cuda.device_count())]
         except RuntimeError:  # a custom allocator
             return IdleTimer(keeper, None)
+        # Take the GPU on which this process has allocated the most for the one that it trains on.
         return IdleTimer(keeper, allocated.index(max(allocated))) if any(allocated) else None
 
-    others = ("xpu", "mtia", torch._C._get_privateuse1_backend_name())  # noqa: SLF001 - no public name
-    in_use = any(getattr(getattr(torch, name, None), "is_initialized", lambda: False)() for name in others)
+    # Other accelerators cannot be timed here. Their timer has no device, and counts each read as unknown.
+    other_accelerators = ("xpu", "mtia", torch._C._get_privateuse1_backend_name())  # noqa: SLF001 - no public name
+    in_use = any(getattr(getattr(torch, name, None), "is_initialized", lambda: False)() for name in other_accelerators)
     return IdleTimer(keeper, None) if in_use else None
 
 
@@ -56,8 +58,9 @@ class IdleTimer:
         self._begun: Any = None
         """The event before the current read, if that read is timed."""
         self._pending: list[tuple[Part, Any, Any, float]] = []
-        """The two events of each read, with its part and its duration on the host."""
+        """The reads that `settle` has yet to charge: (part, start event, end event, seconds on the host)."""
         self._spare: list[Any] = []
+        """CUDA events that can be used again."""
 
     def begin(self, part: Part) -> None:
         self._begun = None
@@ -94,6 +97,10 @@ class IdleTimer:
         return event
 
     def _finish(self, part: Part, host_s: float) -> bool:
+        """Record the end event, if the device has run out of work during the read.
+
+        Always returns True, which lets `end` tell this from the None of `_on_device`.
+        """
         if self._begun.query():
             self._pending.append((part, self._begun, self._record(), host_s))
         else:
@@ -101,6 +108,7 @@ class IdleTimer:
         return True
 
     def _read_events(self) -> None:
+        """Charge the pending reads, oldest first, as far as the device has reached their end events."""
         while self._pending and self._pending[0][2].query():
             part, begun, ended, host_s = self._pending.pop(0)
             self._keeper.add(part, min(host_s, begun.elapsed_time(ended) / 1e3))

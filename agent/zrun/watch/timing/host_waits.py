@@ -26,6 +26,7 @@ from zrun.watch.rank.context import RankContext
 def install(patches: Patches, rank: RankContext) -> None:
     if rank.heartbeat is None:
         return
+    # A single rank waits for nobody, so its 0 is known without measuring.
     if rank.world_size == 1:
         rank.heartbeat.time.sees |= SEES_WAITS
         if not env.get(env.COMMAND):  # a command may add ranks
@@ -46,6 +47,8 @@ class HostWaits:
         self._time = heartbeat.time
         self._thread = 0
         self._waited_until = 0.0
+        """The monotonic time at which the last charged wait ended, so that no wait is charged twice."""
+        # `hidden` keeps torch.compile from tracing the listener.
         self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._attach_if_due))
 
     def _attach_if_due(self, _step: int) -> None:
@@ -59,9 +62,11 @@ class HostWaits:
             self._patches.around("distributed.Work.wait", self._timed)
             self._patches.around("distributed._broadcast_coalesced", self._timed)
             self._patches.around("autograd._engine_run_backward", self._timed_backward)
+            # A *meeting* is one of zrun's own exchanges between the ranks.
             meetings.observers.append(self._waiting)
 
     def _counts(self) -> bool:
+        """Whether a wait is training time: not in an evaluation or save, another thread or a forked child."""
         return self._time.counts_waits and threading.get_ident() == self._thread and not self._rank.child
 
     def _timed(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -91,6 +96,7 @@ class HostWaits:
         result = run(*args, **kwargs)
         if self._counts():
             entered_at = self._heartbeat.collective_entered_at()
+            # A collective has begun in this backward pass, and `_timed` has charged no wait since.
             if entered_at > max(began_at, self._waited_until):
                 self._waited_until = time.monotonic()
                 self._time.add(Part.RANKS, self._waited_until - entered_at)

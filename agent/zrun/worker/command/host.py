@@ -57,18 +57,38 @@ class Host:
 
     The agent describes the command in ZRUN_COMMAND if the job's size leaves room for a launcher. Without that variable,
     the rank is one of several on its node, and the host only keeps it from starting a launcher.
+
+    `folder.end(status)` asks for the whole command to end, and `folder.ended()` returns that status, or None. Status 0
+    is for a *spare copy*: the command runs in several ranks of a node, and all but the first end at their launcher.
+
+    These heartbeat flags tell the agent what is going on:
+
+        REPLACED     the rank shows no progress for now, which is no hang
+        UNWATCHED    other processes have done the rank's work; this flag stays raised
+        TERM_SEEN    preempt this job, as if the rank had got SIGTERM
     """
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._folder: CommandFolder | None = None
         self._told: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
-        """The agent's description of the command; see agent/launch/command.py."""
+        """The agent's description of the command. It is empty, or has these keys:
+
+            context      the settings that the launches inherit
+            is_program   the command runs once per node, or is a job file's `run` that is no Python script or module
+            is_typed     the user has typed the command after `zrun`
+            variables    the user's own values of RANK and the like if the command runs once per node, or else None
+            seeding      the names of the variables that zrun has set to seed the command
+        """
         self._rank_variables = env.select(env.FROM_LAUNCHER)
+        """RANK, WORLD_SIZE and the like as zrun has set them, before `_open_folder` hides them from the script."""
         self._escapes: processes.Escapes | None = None
+        """Warns of processes that seem to train without zrun watching them."""
         self._has_launched = False
         self._awaits_launch = False
+        """The script has started a process that is expected to launch."""
         self._is_ending = False
+        """zrun is ending the command, so its status is no failure."""
         self._status = 0
 
     def prepare(self, arguments: list[str]) -> None:
@@ -113,11 +133,13 @@ class Host:
                 when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
 
         if self._told["is_program"]:
+            # These variables make each Python process below the command load zrun's hooks.
             _put_all(injection.variables(folder, env.snapshot()))
             self._escapes = processes.Escapes(rank.warn, context.fields["secrets"])
         rank.pollers.append(self._poll)
 
     def _nodes(self) -> Nodes | None:
+        """Return this node's place and the address that the command's launchers may use, or None on a single node."""
         if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
             return None
         # A job with torchrun's variables has its store on that port. The kernel gives out every other one in turn.
@@ -134,6 +156,7 @@ class Host:
         """A script that was written for torchrun gets the variables after all, where it would fail without them."""
 
         def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
+            # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
             if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not self._rank.child:
                 _put_all(self._rank_variables | env.select(env.FROM_LAUNCHER))
             return original(url, rank, *args, **kwargs)
@@ -148,6 +171,7 @@ class Host:
 
     def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Examine a process that the script starts. If it may launch or join a group, have it load zrun's hooks."""
+        # This is an audit hook. Popen's event has the arguments (executable, args, cwd, env).
         is_popen = event == "subprocess.Popen"
         command = arguments[1] if is_popen else arguments[0]
         variables: Any = arguments[3] if is_popen else None
@@ -161,8 +185,9 @@ class Host:
             return
 
         folder = self._folder
-        place = (variables.get("RANK"), variables.get("WORLD_SIZE")) if variables else (None, None)
-        if own_group.is_further_rank() and own_group.leads_group(*place) and not self._rank.settings.observe:
+        rank_and_size = (variables.get("RANK"), variables.get("WORLD_SIZE")) if variables else (None, None)
+        # This rank is not the node's first, yet starts rank 0 of a group: each rank would run a whole training.
+        if own_group.is_further_rank() and own_group.leads_group(*rank_and_size) and not self._rank.settings.observe:
             self._refuse_per_rank()
         if starts_launcher(words):
             self._refuse_per_rank()
@@ -189,6 +214,7 @@ class Host:
         """Run another program as a child, because this process must outlive the launches below it."""
         if self._rank.child or self._folder is None:
             return original(path, argv, env)
+        # The new program is a script for this same Python, which can go on as this rank.
         if reexec.wrap_command(path, argv, sys.executable) is not None:
             return original(path, argv, {**env, **self._rank_variables})  # the next bootstrap hides them again
 
@@ -224,6 +250,7 @@ class Host:
             rank.warn(processes.NO_LAUNCH)
 
         status = child.returncode or 0
+        # A signal has killed the program, so die of the same signal.
         if status < 0 and not folder.has_launched():
             with suppress(OSError):  # SIGKILL has no handler
                 signal.signal(-status, signal.SIG_DFL)
@@ -269,6 +296,7 @@ class Host:
         elif self._has_launched and self._is_told_to_end() and not self._trains_itself():
             folder.end(Exit.PREEMPTED)  # the launch that got the signal has succeeded nevertheless
         elif self._has_launched and self._trains_itself():
+            # The launches are over, and the script now trains in this process, so watch it again.
             self._has_launched = False
             rank.catches_errors = False
             rank.progressed()
@@ -310,25 +338,26 @@ class Host:
             if isinstance(error, KeyboardInterrupt | EndedByAgent):
                 folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
             processes.await_launches(folder)
-            ended = folder.ended()
-            if ended is not None:
+            end_status = folder.ended()
+            if end_status is not None:
                 self._is_ending = True
                 processes.end_command(signal.SIGTERM)
 
-            if ended is not None:
-                self._status = ended
+            if end_status is not None:
+                self._status = end_status
             else:
                 self._status = exit_code_of(error) if error else 0
             processes.close_launches(folder, self._status)
             with suppress(OSError):
                 if not self._trains_itself():
                     Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
-            if self._status and not ended and folder.notes("trained") and not folder.context().is_job_file:
+            # The command has failed after a launch had finished. Say how to keep that launch's result.
+            if self._status and not end_status and folder.notes("trained") and not folder.context().is_job_file:
                 self._rank.say(processes.KEEP_FINISHED)
-            if ended:
+            if end_status:
                 self._await_order()
                 raise EndedByAgent from None
-        if ended == 0:
+        if end_status == 0:
             self._rank.raise_flag(Flag.REPLACED)
             raise SystemExit(0) from None
 
@@ -372,8 +401,8 @@ def _is_dispatch(words: list[str]) -> bool:
 
     The file must be in the package of the tool's entry point, and be named like the subcommand or get its arguments.
     """
-    entry = vars(sys.modules["__main__"]).values()
-    packages = {str(getattr(value, "__module__", "")).partition(".")[0] for value in entry if callable(value)}
+    main_globals = vars(sys.modules["__main__"]).values()
+    packages = {str(getattr(value, "__module__", "")).partition(".")[0] for value in main_globals if callable(value)}
     roots = [root for name in packages for root in getattr(sys.modules.get(name), "__path__", ())]
     is_own_file = words[:1] == [sys.executable] and any(
         word.startswith(f"{root}/") for root in roots for word in words[1:2]

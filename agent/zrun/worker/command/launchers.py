@@ -62,7 +62,7 @@ class _ScriptStart(NamedTuple):
 before_launch: Final[list[Callable[[], None]]] = []
 """Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
 own_ranks: Final[list["OwnRanks"]] = []
-"""Set in the only rank of a job that runs a command."""
+"""Has one entry if this process is a command's only rank. That object can add Lightning's ranks to the same job."""
 _start: list[_ScriptStart] = []
 """Has one entry once `watch` has been called."""
 _declined: list[Launch] = []
@@ -76,6 +76,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     if arguments is not None:
         _start[:] = [_ScriptStart(arguments, workdir, env.snapshot())]
     elif not is_watching:
+        # /proc has the environment with which the process began, without any later changes.
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
         _start[:] = [_ScriptStart(sys.orig_argv[1:], workdir, variables)]
 
@@ -88,6 +89,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         installers["srun-tasks"] = partial(_hook_tasks, os.sched_getaffinity(0))
         installers["task-folders"] = task_folders.record
     elif env.get(env.TASK_FOLDERS):
+        # This is a task's second start, after `_join_tasks`.
         installers["srun-tasks"] = _hook_joined_task
     if is_watching:
         return
@@ -108,6 +110,7 @@ def at_start(words: list[str]) -> None:
             # Here the launcher has not yet spent seconds on importing torch.
             _exit_after(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable, is_typed=True))
         elif folder.take_dispatch(sys.orig_argv[1:]):
+            # A tool has started this process in place of a launcher (host.py), so it becomes a job of one rank.
             _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
 
 
@@ -126,6 +129,7 @@ def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
+    # Unless a later hook is meant to offer this launch again, the refusal is final.
     if not launch.is_offered_again:
         _declined.append(launch)
 
@@ -155,6 +159,7 @@ def _hook_torch(hooks: Patches) -> None:
         elif not _declined and CommandFolder.from_env():
             stand_in.report_escape("its ranks run a function, not a script", sys.argv)
 
+        # None means that zrun has not run the launch. Otherwise, raise or return as torch's function would have.
         if status is None:
             return original(config, entrypoint, args, *more, **named)
         if status:
@@ -265,6 +270,7 @@ def _hook_deepspeed(hooks: Patches) -> None:
 
     def starts_process(_event: str, arguments: tuple[Any, ...]) -> None:
         _, command, _, variables = arguments
+        # DeepSpeed's CROSS_RANK and CROSS_SIZE are the node's number and the number of nodes.
         if _declined or not variables or variables.get("LOCAL_RANK") != "0" or "CROSS_RANK" not in variables:
             return
 
@@ -334,19 +340,20 @@ def _hook_accelerate_stop(hooks: Patches) -> None:
 
 def _hook_lightning(hooks: Patches) -> None:
     """Hook Lightning's launcher, whose own process is rank 0. It stays that if it is a job's rank (worker/spawned)."""
-    growing: list[Any] = []
+    # `launch` leaves the launcher here to tell `start_children` that its processes become ranks of this job.
+    accepted_launchers: list[Any] = []
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         with Guard("the take-over of this launch", _warn):
             has_ranks = bool(own_ranks) and own_ranks[0].were_added
             if (folder := CommandFolder.from_env()) and not has_ranks and _needs_ranks(launcher):
                 if obstacle := _find_obstacle(launcher, folder):
-                    _start_again(launcher, obstacle)
-                growing.append(launcher)
+                    _start_again(launcher, obstacle)  # does not return
+                accepted_launchers.append(launcher)
         return original(launcher, *args, **kwargs)
 
     def start_children(original: Callable[..., Any], launcher: Any, /) -> None:
-        if growing and growing.pop() is launcher:
+        if accepted_launchers and accepted_launchers.pop() is launcher:
             own_ranks[0].start(hooks, partial(original, launcher))
         else:
             original(launcher)
@@ -375,10 +382,10 @@ def _program(arguments: list[str]) -> list[str]:
 
 
 def _start_again(launcher: Any, why: str) -> None:
-    """Run all ranks from the first line.
+    """Replace this process by a launch in which all ranks run the script from its first line.
 
-    They get the variables that the script has set, as Lightning's would. Those do not identify the launch, because
-    they may be new each time.
+    The ranks get the variables that the script has set, as they would under Lightning. These are passed apart from the
+    original environment: they may be new each time, and so must not decide which earlier run the launch resumes.
     """
     variables = _start[0].variables
     inherited = {
@@ -417,6 +424,7 @@ def _needs_ranks(launcher: Any) -> bool:
         return False
     if not cluster.creates_processes_externally:
         return True
+    # Lightning expects another launcher to have started the ranks, but there may be only one process per node.
     is_rank_already = launcher.num_processes == 1 and (bool(env.get("TORCHELASTIC_RUN_ID")) or _is_one_of_tasks())
     return cluster.world_size() == launcher.num_nodes and not is_rank_already
 
@@ -443,6 +451,7 @@ def _is_one_of_tasks() -> bool:
 
 
 def _hook_tasks(cores: set[int], hooks: Patches) -> None:
+    """When the script creates its first process group, try to make one job of the tasks in that group."""
     is_first_group = True
 
     def new_group(group_size: int, group_rank: int, _ranks: Any, _backend: Any, store: Any, *_: Any, **__: Any) -> None:
@@ -455,7 +464,7 @@ def _hook_tasks(cores: set[int], hooks: Patches) -> None:
 
 
 def _hook_joined_task(hooks: Patches) -> None:
-    """Note when the script has come as far as its first start. See task_folders.py."""
+    """In a task's second start, note that the script has reached its process group again. See task_folders.py."""
 
     def new_group(*_: Any, **__: Any) -> None:
         env.drop(env.TASK_FOLDERS)
@@ -464,7 +473,10 @@ def _hook_joined_task(hooks: Patches) -> None:
 
 
 def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: set[int]) -> None:
-    """Does not return if the group's members become one job. The script has begun with these `cores`."""
+    """Vote with the group's other members on becoming one job. If they agree, start the script again, and never return.
+
+    `cores` is the CPU affinity with which the script began.
+    """
     variables = _start[0].variables
     if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
         return
@@ -485,7 +497,7 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
         options = ["--nproc-per-node=1", f"--nnodes={size}", f"--node-rank={rank}"]
         options += [f"--master-addr={store.host}", f"--master-port={store.port}"]
 
-        open_files.flush_all()  # the second start may take a file that exists for written
+        open_files.flush_all()  # the second start may assume that a file is complete if it exists
         with suppress(OSError):
             os.sched_setaffinity(0, cores)  # a script that takes its share of them must not divide that share again
         _become_stand_in(options, task_folders.hand_over(folder.path), is_task=True)

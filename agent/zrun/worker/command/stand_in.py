@@ -57,38 +57,45 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     if folder.ended() is not None:
         _await_end(folder)
 
+    # The launch gets the launcher's environment, without the entries that have loaded zrun's hooks into it.
     launch_env = injection.without(env.snapshot() if variables is None else variables)
-    request = folder.path / f"launch-{uuid.uuid4().hex}.json"
-    words = hide_words(launch.words, context.secret_values(launch_env))
-    request.write_text(json.dumps(asdict(replace(launch, words=words, python_path=launch_env.get("PYTHONPATH", "")))))
+    request_file = folder.path / f"launch-{uuid.uuid4().hex}.json"
+    words_without_secrets = hide_words(launch.words, context.secret_values(launch_env))
+    request_file.write_text(
+        json.dumps(asdict(replace(launch, words=words_without_secrets, python_path=launch_env.get("PYTHONPATH", ""))))
+    )
 
+    # zrun's process needs PYTHONPATH and the like as they were before the command changed them. None means unset.
     merged_env = env.without_own(launch_env) | context.own_variables
     takeover_env = {name: value for name, value in merged_env.items() if value is not None}
     takeover_env |= env.select((env.INHERITED,))
     flush_streams()
     try:
-        command = [*own_command("zrun.cli.takeover", context.python), str(request)]
+        command = [*own_command("zrun.cli.takeover", context.python), str(request_file)]
         process = subprocess.Popen(command, env=takeover_env, start_new_session=True, close_fds=not launch.is_stage)
     except OSError as error:
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
 
     folder.register(process.pid)
+    # A task of srun also passes on the signals with which Slurm warns of its time limit.
     relayed = {*_RELAYED, *WARNINGS} if launch.is_task else _RELAYED
     with handling_signals(lambda number: folder.relay(number, process.pid), relayed):
         status = process.wait()
+        # A signal has killed the takeover process, which ends the whole command.
         if status < 0:
             folder.end(processes.status_after(-status))
         if folder.ended() is not None:
             _await_end(folder)
 
-    if request.exists():  # the takeover process removes it once it has accepted the launch
+    if request_file.exists():  # the takeover process removes it once it has accepted the launch
         return None
     # A stage is a whole program that runs as a job, without a launcher, so it keeps its own status.
     return _LAUNCHER_FAILED if status and not launch.is_stage else status
 
 
 def _decline(launch: Launch, why: str) -> None:
+    """Warn that the launch runs without zrun, unless a later hook gets another chance to take it over."""
     if not launch.is_offered_again:
         report_escape(why, launch.words)
 
@@ -99,6 +106,7 @@ def command_for(launch: Launch, otherwise: list[str]) -> list[str]:
 
 
 def main(launch: str, otherwise: list[str]) -> NoReturn:
+    """Carry out the command that `command_for` has built. `launch` is the Launch as JSON."""
     status = take_over(Launch(**json.loads(launch)))
     if status is None:
         env.drop(env.COMMAND_DIR)  # or the program would try again
@@ -138,11 +146,11 @@ def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _R
     """Call `handle` for the signals that end a job, unless they are ignored. Only the main thread can do that."""
     is_main = threading.current_thread() is threading.main_thread()
     numbers = [number for number in wanted if is_main and signal.getsignal(number) not in (signal.SIG_IGN, None)]
-    before = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
+    previous_handlers = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -154,11 +162,13 @@ def _await_end(folder: CommandFolder) -> NoReturn:
     """
     context = folder.context()
     caller = os.getppid()
+    # A host that is a job's rank runs the command in its own process. Any other host runs it as its child.
     is_the_command = context.host_pid == (os.getpid() if context.job else caller)
 
     received: list[int] = []
     deadline = time.monotonic() + _CALLER_ENDS_S
     with handling_signals(received.append):
+        # Wait while both the caller and the host live. When the caller dies, this process gets another parent.
         while not is_the_command and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
             if received and caller == context.host_pid and not context.is_spare_copy:  # the host's script is unwinding
                 break

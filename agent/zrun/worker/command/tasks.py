@@ -15,12 +15,15 @@ from typing import Any, Final
 
 JOIN: Final = "join"
 NOT_TASKS: Final = "not tasks"
-"""The group has processes that a task has started. Any decision but these two is a reason to show to the user."""
+"""The decision if the group has processes that a task has started, and not srun.
+
+Any decision other than JOIN and NOT_TASKS is a reason against joining, in words for the user.
+"""
 
 _PREFIX: Final = "zrun/tasks/"
 _POLL_S: Final = 0.05
 _FIRST_WAITS_S: Final = 30.0
-"""Rank 0 gets here only once all members have connected to its store."""
+"""Rank 0 needs less patience than the others: it begins to vote only once they have all connected to its store."""
 _OTHERS_WAIT_S: Final = 300.0
 
 
@@ -52,6 +55,14 @@ class Vote:
     """One member's part. Rank 0 describes itself, and each member then objects or counts itself as ready.
 
     The last one to be ready decides for JOIN. A member that has waited too long decides against it.
+
+    The store has these keys:
+
+        first       rank 0's Task, as JSON
+        task-N      the number of members whose SLURM_PROCID is N; more than 1 means that a task has started others
+        ready       the number of members without an objection
+        decision    the outcome, which is written once
+        left        the number of members that have read the decision JOIN
     """
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
@@ -72,6 +83,7 @@ class Vote:
             self._cast(task, Task(**json.loads(self._store.get(f"{_PREFIX}first"))))
 
         self._wait_until(lambda: self._has("decision"))
+        # Normally this only reads the decision. The text becomes the decision if the wait has timed out.
         decision = self._decide("some members of their group are late, or have no zrun in front of them")
         if decision == JOIN:
             self._leave()
@@ -91,7 +103,7 @@ class Vote:
             self._decide(JOIN)
 
     def _leave(self) -> None:
-        """The store ends with rank 0's process, so that one goes last."""
+        """Sign off. Rank 0 waits until all members have done so, because the store ends with its process."""
         with suppress(RuntimeError):  # rank 0 may be gone before its store has answered
             self._add("left", 1)
         if self._rank == 0:

@@ -54,7 +54,7 @@ _REPORTED: Final = {
     RankEventKind.PROTECTION,
 }
 _UNKNOWN_WORLD_SIZE: Final = 1 << 30
-"""A worker cannot know how many will follow. Each is then responsible for its own files, and for no others."""
+"""A worker cannot know how many workers will follow. With this size, each is responsible only for its own files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +69,11 @@ class WorkerStart:
     variables: dict[str, str | None]
     """Changes of the environment. None unsets a variable."""
     store: Store
+    """Where zrun's rendezvous store is."""
     notes: str | None
+    """The path of the script's event file, which the agent reads."""
     spools: dict[int, MarkedStream]
+    """The script's stdout and stderr, by descriptor."""
     stderr_spool: str | None
     handover: dict[str, Any] | None
     """What the rank's tracker of saves passes on to the worker's, or None if the rank does not track saves."""
@@ -118,27 +121,29 @@ def set_up(start: WorkerStart) -> None:
         worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
 
     features = ["own-store"]
+    # The variable is set if the script's descendants may become ranks.
     if env.get(env.INVITATION):  # a group gets its timeout before its processes become ranks
         features.append("group-timeouts")
     install(worker, start, features)
+    # Fail the script's rank if this worker does start a second copy of the training.
     if start.is_copy and not worker.settings.observe:
         own_group.watch(worker, worker.fail_rank)
 
 
 def own_start() -> WorkerStart | None:
-    """Return what this very process was set up with, if it was."""
+    """Return this process's WorkerStart, or None if it has none, or has only inherited its parent's by a fork."""
     return next((start for worker, start in _current if not worker.child), None)
 
 
 def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
-    """Return a context without a heartbeat. The process's earlier one falls silent."""
-    wake = wake_path(Path(env.get(env.SHM_DIR)))
+    """Return a context for rank `number` of `size`, without a heartbeat. The previous context stops reporting."""
+    agent_wake_path = wake_path(Path(env.get(env.SHM_DIR)))
     worker = WorkerContext(
         rank=number,
         world_size=size,
         attempt=int(env.get(env.ATTEMPT) or 0),
         settings=RankSettings.from_json(env.get(env.SETTINGS)),
-        notes=RankEventWriter(Path(start.notes), wake) if start.notes is not None else None,
+        notes=RankEventWriter(Path(start.notes), agent_wake_path) if start.notes is not None else None,
         spools=start.spools,
         stderr_spool=Path(start.stderr_spool) if start.stderr_spool is not None else None,
         spawned=True,

@@ -40,7 +40,7 @@ class _Process:
         self._guard = Guard("watching of the script's own ranks", partial(patches.warn_once, "joining"))
         self._membership: Membership | None = None
         self._reads: dict[str, None] = {}
-        """The files that it has read. A checkpoint may be loaded before the group exists."""
+        """The files that the process has read, as an ordered set. It may load a checkpoint before the group exists."""
 
     def hook_groups(self, hooks: Patches) -> None:
         hooks.observe("init_process_group", self._join, self._guard)
@@ -53,7 +53,10 @@ class _Process:
         hooks.listen(self._guard.wrap(self._remember_read))
 
     def install(self, name: str, attach: Callable[[Patches], None]) -> None:
-        """Install a feature that outlasts the process's contexts, unlike those of the hook installer."""
+        """Call `attach` once the module of the hook table's feature `name` is imported.
+
+        These hooks belong to no RankContext, so they stay when the process gets a new context.
+        """
 
         def acquire(module: ModuleType) -> None:
             if patches.is_on(name) and (hooks := patches.acquire(name, module)):
@@ -78,6 +81,7 @@ class _Process:
 
             membership = Membership(Path(env.get(env.INVITATION)))
 
+        # Copy the list first, because `prepare` reads files too.
         reads = list(self._reads)
         membership.prepare()
         _result, error = yield
@@ -87,11 +91,13 @@ class _Process:
             membership.join(reads)
 
     def _leave(self, *_: Any, **__: Any) -> Observation:
+        """Surround `destroy_process_group`. The process has left only once the default group is gone."""
         yield
         if (membership := self._current()) is not None and not sys.modules["torch.distributed"].is_initialized():
             membership.leave()
 
     def _remember_read(self, _event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle the audit event of an `open`: note a file that is opened read-only before the process has joined."""
         name, _mode, flags = arguments
         if self._current() is not None or not isinstance(name, str | Path) or flags & os.O_ACCMODE != os.O_RDONLY:
             return
@@ -142,6 +148,7 @@ def watch() -> None:
     _process.install("subprocess-exits", exits.hook_subprocess)
     _process.install("worker-errors", _process.hook_run)
     _process.install("joining", _process.hook_groups)
+    # Only after a restart can the process load a checkpoint of an earlier attempt.
     if env.get(env.ATTEMPT) != "1":
         _process.install("early-reads", _process.hook_reads)
 
@@ -157,6 +164,6 @@ def is_from_torch_spawn(process: Any) -> bool:
 
 
 def serves_torch(process: Any) -> bool:
-    """Whether the process works for a loader or for `async_save`. One that runs `torch.save` is the script's."""
+    """Whether torch runs the process for a loader or `async_save`. The target `torch.save` is the script's choice."""
     module = module_of(process)
     return module.startswith("torch.") and module != "torch.serialization" and not is_from_torch_spawn(process)

@@ -26,7 +26,7 @@ from zrun.worker import reexec
 from zrun.worker.spawned import admission
 
 _OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION)
-"""Only rank 0 is the user's command."""
+"""The variables that the added ranks must not inherit, because only rank 0 is the user's command."""
 _EXIT_WAIT_S: Final = 5.0
 _POLL_S: Final = 0.02
 
@@ -39,7 +39,7 @@ class OwnRanks:
         self._home = reexec.home_on_path()
         self._pids: list[int] = []
         self.exits_with_status = False
-        """The script has chosen a status other than 0."""
+        """The script is exiting on purpose with a status other than 0. Host (command/host.py) sets this."""
         atexit.register(self._await_others)  # after the script's own handlers
 
     @property
@@ -61,17 +61,19 @@ class OwnRanks:
         `start_processes` is the launcher's method, with the launcher as its argument.
         """
         (launcher,) = start_processes.args
-        temporary = Patches(hooks.feature, hooks.module)
-        temporary.replace("subprocess", lambda _: SimpleNamespace(Popen=self._start_rank))
+        # During this one call, `subprocess.Popen` in Lightning's module is `_start_rank`.
+        popen_patch = Patches(hooks.feature, hooks.module)
+        popen_patch.replace("subprocess", lambda _: SimpleNamespace(Popen=self._start_rank))
         try:
             start_processes()
         finally:
-            temporary.remove()
+            popen_patch.remove()
 
         launcher.procs.clear()  # zrun watches the ranks, and a captured loop could not save these objects
         script_children.added_ranks.update(self._pids)
-        env.drop(env.INVITATION)
+        env.drop(env.INVITATION)  # no further child of the script may become a rank
         self._rank.world_size = len(self._pids) + 1
+        # Ask the agent to watch each new process as a rank.
         for number, pid in enumerate(self._pids, 1):
             admission.announce(self._rank, pid, number, self._rank.world_size, rendezvous=None)
 
@@ -87,6 +89,7 @@ class OwnRanks:
 
     def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
         """Stand in for the launcher's Popen."""
+        # The new rank loads zrun through its command, so remove the variables that would inject zrun's hooks.
         launcher_env = injection.without(options.pop("env"))
         variables = {name: value for name, value in launcher_env.items() if name not in _OF_THE_COMMAND}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)

@@ -39,6 +39,7 @@ from zrun.worker.startup import output
 _ADMISSION_S: Final = 10.0
 """The training goes on after this long, even if the agent has not answered."""
 _ONLY_FOR_THE_SCRIPT: Final = ("exec", "invitation", "workers", "spawned-workers", "launcher-variables", "boot-phase")
+# The features of the hook table that a new rank installs.
 _WATCHING: Final = [
     name
     for name, feature in FEATURES.items()
@@ -69,6 +70,7 @@ class Membership:
         self._start: WorkerStart | None = None
         self._rank: WorkerContext | None = None
         self._lock: SaverLock | None = None
+        """While the process is in a group, this checks whether another group saves at the same time."""
         self._stop_watching: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
@@ -78,6 +80,7 @@ class Membership:
         if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
             self._start = None  # from its first launch on, a command is not restarted
             return
+        # A worker has been set up already, when it started.
         if self._start is None and (start := child.own_start()) is not None:
             self._start = start
             return
@@ -115,6 +118,7 @@ class Membership:
     def _join_as_script(self, script: RankContext, number: int, size: int) -> None:
         from zrun.watch.collectives import recorder
 
+        # Nothing changes if the job has several ranks anyway, or if the group has no other member.
         if script.world_size > 1 or size == 1:
             return
         if number:
@@ -122,7 +126,7 @@ class Membership:
                 script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
             return
 
-        recorder.count_anew(script)
+        recorder.count_anew(script)  # the new peers number their collectives from 1, so the script must too
         script.has_own_peers = True
         self._lock = _follow_saves()
         script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
@@ -133,14 +137,17 @@ class Membership:
         if self._rank is None:
             atexit.register(self._end_at_exit)
         else:
+            # The process has been a rank of an earlier group.
             streams = self._rank.spools
             self._stop_watching()
 
         rank = child.new_context(start, number, size)
         rank.has_joined = True
-        # This function is in no later stack, so no exception is predicted to end the process.
+        # zrun predicts whether an exception is fatal from the frames up to `script_caller`. Naming a function that
+        # is in no later stack turns that prediction off.
         rank.script_caller = Membership.join.__code__
         self._rank = rank
+        # `announce` asks the agent to watch this process, and returns the path of its new heartbeat block.
         rank.heartbeat = HeartbeatWriter(admission.announce(rank, self.pid, number, size, _rendezvous()))
         rank.enter_phase(Phase.SETUP)
 
@@ -170,8 +177,8 @@ class Membership:
         if error is None or isinstance(error, SystemExit):
             report.send_finished(rank, 0 if error is None else report.exit_code_of(error))
         else:
-            for link in report.chain(error):
-                hook_frames.remove_from(link)
+            for chained_error in report.chain(error):
+                hook_frames.remove_from(chained_error)
             report.send(rank, error, final=True)
         recorder_of(rank).flush()
         self._stop_watching()
@@ -180,6 +187,7 @@ class Membership:
         # Python leaves an uncaught exception here. Libraries also use the name, for errors that they have handled.
         error = getattr(sys, "last_value", None)
         trace = getattr(error, "__traceback__", None)
+        # Only an uncaught exception has a traceback that begins in the outermost frame.
         self.end(error if trace is not None and trace.tb_frame.f_back is None else None)
 
 

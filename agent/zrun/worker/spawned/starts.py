@@ -61,14 +61,16 @@ class _Spawner:
         self._rank = rank
         self._guard = Guard("following of the script's workers", rank.warn)
         self._trained_until: int | None = None
+        """The last step of this attempt's earlier generations of workers, if they have trained."""
         self._is_inviting = False
+        """Whether a new process may become a rank. `invite` sets it."""
 
     def start(self, original: Callable[..., Any], process: Any, /) -> Any:
-        start = self._guard.wrap(self._describe)(process)
+        worker_start = self._guard.wrap(self._describe)(process)
         self.invite()
-        _starting.worker = start
+        _starting.worker = worker_start
         _starting.may_join = self._is_inviting and not joining.serves_torch(process)
-        _starting.may_save = start is None and not joining.serves_torch(process) and is_on("child-saves")
+        _starting.may_save = worker_start is None and not joining.serves_torch(process) and is_on("child-saves")
         try:
             result = original(process)
         finally:
@@ -76,7 +78,7 @@ class _Spawner:
             _starting.may_join = False
             _starting.may_save = False
 
-        if start is not None and (stat := procfs.read_stat(process.pid)) is not None:
+        if worker_start is not None and (stat := procfs.read_stat(process.pid)) is not None:
             script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
         return result
 
@@ -88,6 +90,7 @@ class _Spawner:
             return None
 
         tracker = _tracker()
+        # This worker is the first of a new generation.
         if not script_children.living_workers():
             if script_children.workers:  # the previous generation has ended
                 launcher_variables.store.generation += 1
@@ -96,22 +99,25 @@ class _Spawner:
                 with tracker.paused():
                     self._trained_until = tracker.resumption.last_step_of_attempt()
 
-        is_users = by_torch or own_modules.is_user_module(joining.module_of(process))
+        runs_user_code = by_torch or own_modules.is_user_module(joining.module_of(process))
         return replace(
             self._common_start(),
             # Unique across the job: with two ranks, rank 0's workers are 0, 2, 4 and rank 1's are 1, 3, 5.
             rank=len(script_children.workers) * rank.world_size + rank.rank,
             variables=launcher_variables.as_under_python() if by_torch and rank.world_size == 1 else {},
-            is_copy=own_group.is_further_rank() and is_users,
+            # If the script runs in several ranks of this node, all but the first may be duplicating a training.
+            is_copy=own_group.is_further_rank() and runs_user_code,
         )
 
     def _common_start(self) -> WorkerStart:
+        """Return what any new process needs, worker or not. Also tell the tracker that the script has children."""
         rank = self._rank
         tracker = _tracker()
         if tracker is not None:
             tracker.resumption.has_workers = True
         trained_until = self._trained_until
-        if rank.has_own_peers and rank.heartbeat is not None:  # its new peers must count as it does
+        # The script has itself been rank 0 of a group. Its new peers must continue from its step count.
+        if rank.has_own_peers and rank.heartbeat is not None:
             trained_until = rank.heartbeat.completed() or trained_until
 
         return WorkerStart(
@@ -174,11 +180,12 @@ def _tracker() -> "Tracker | None":
 
 
 def install_invitation(patches: Patches, rank: RankContext) -> None:
-    """Only the one rank of a job can have its children become ranks."""
+    """Let the script's children become ranks, if the script is a command that runs as its job's only rank."""
     if rank.world_size > 1 or not env.get(env.COMMAND):
         env.drop(env.INVITATION)
         return
     env.put(env.INVITATION, str(Path(env.get(env.SHM_DIR), "invitation")))
+    # Bring the invitation up to date at each audit event that starts a process.
     patches.listen(lambda *_: rank.part(_Spawner).invite())
     joining.watch()
 
@@ -200,6 +207,7 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
         if start is not None or may_save or getattr(_starting, "may_join", False):
             with guard:
                 arguments = own_modules.OWN_PATH, own_modules.shadowing_dirs, start and pickle.dumps(start), may_save
+                # multiprocessing ignores this key, but the new process has to unpickle its value.
                 data["zrun"] = _RunsOnUnpickling(arguments)
         return data
 

@@ -33,9 +33,9 @@ from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
 
 FILE: Final = "imports-{}.json"
-"""In the node's directory, by local rank."""
+"""The record's name in the node's directory. The placeholder is the local rank."""
 _WRITE_EVERY_S: Final = 10.0
-"""For a script without steps."""
+"""How often the watcher thread writes a record that has grown, so that a script without steps gets one too."""
 _SECRET: Final = re.compile(r"TOKEN(?!IZ)|KEY|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
 _LOGIN: Final = re.compile(r"://[^/]*@")
 
@@ -53,7 +53,7 @@ class Import:
     process: str
     """A digest of sys.path, the working directory, the CPU affinity, blocked modules and loaded native libraries."""
     variables: Variables
-    """Relative to the script's first line."""
+    """The changes to the environment since the script's first line."""
     own: list[str] = field(default_factory=list)
     """The user's loaded modules and packages."""
 
@@ -64,7 +64,7 @@ class ImportRecord:
     zrun_modules: list[str] = field(default_factory=list)
     """What zrun loaded meanwhile, to instrument those imports."""
     variables: Variables | None = None
-    """As they were after the first step, without secrets."""
+    """The changes to the environment up to the first step, without secrets. None if no step has completed."""
 
     @staticmethod
     def read(path: Path) -> "ImportRecord":
@@ -90,7 +90,8 @@ class ProcessState:
             patches.listen(self._record_library)
 
     def _record_library(self, _event: str, args: tuple[Any, ...]) -> None:
-        if args[0] and "torch" not in sys.modules:  # later ones include zrun's
+        """Note a native library that is loaded before torch. Later loads would include zrun's own."""
+        if args[0] and "torch" not in sys.modules:
             self._libraries.append(str(args[0]))
 
     def variables(self) -> Variables:
@@ -103,14 +104,14 @@ class ProcessState:
         """Describe the process as it is now, just before `module` is imported."""
         modules = sys.modules.copy()
         loaded = {name for name in modules if "." not in name and not is_standard(name)}
-        own = sorted(filter(own_modules.is_user_package, loaded))
-        packages = sorted(loaded.difference(own))
+        user_packages = sorted(filter(own_modules.is_user_package, loaded))
+        packages = sorted(loaded.difference(user_packages))
         finders = sorted({type(finder).__qualname__ for finder in sys.meta_path if not is_standard(finder.__module__)})
         blocked = sorted(name for name, value in modules.items() if value is None)
 
         path = [str(entry) for entry in sys.path if entry != self._script_dir]
         process = (path, Path.cwd(), sorted(os.sched_getaffinity(0)), sys.getdlopenflags(), blocked, self._libraries)
-        return Import(module, _digest((packages, finders)), _digest(process), self.variables(), own)
+        return Import(module, _digest((packages, finders)), _digest(process), self.variables(), user_packages)
 
 
 def is_standard(name: str) -> bool:
@@ -128,6 +129,7 @@ def _digest(value: object) -> str:
 def is_importing() -> bool:
     """For a finder: whether the module is about to be loaded, rather than looked up by `importlib.util.find_spec`."""
     frame: FrameType | None = sys._getframe()  # noqa: SLF001 - a finder gets no other hint
+    # Both ways pass through importlib's `_find_spec`. Its caller tells them apart.
     while frame is not None and (frame.f_code.co_name != "_find_spec" or "_bootstrap" not in frame.f_code.co_filename):
         frame = frame.f_back
     return frame is not None and frame.f_back is not None and frame.f_back.f_code.co_name == "_find_and_load_unlocked"
@@ -171,7 +173,11 @@ class ImportRecorder:
                 self._imports.append((self._state.before(name), []))
 
     def poll(self, at_boundary: bool) -> None:
-        """Called by both the watcher thread and the training thread, which writes before a step becomes visible."""
+        """Write the record if it has grown, and for the last time once a step has completed.
+
+        The watcher thread calls this, and so does the training thread, `at_boundary` of a step or phase. The training
+        thread writes before the step becomes visible to the agent.
+        """
         heartbeat = self._rank.heartbeat
         if self._done or heartbeat is None or not self._writing.acquire(blocking=False):
             return
@@ -198,8 +204,8 @@ class ImportRecorder:
             if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(package):
                 imports.append(outermost)
 
-        final = without_secrets(self._state.variables()) if self._done else None
-        record = ImportRecord(imports, [*self._zrun_modules], final)
+        final_variables = without_secrets(self._state.variables()) if self._done else None
+        record = ImportRecord(imports, [*self._zrun_modules], final_variables)
         unfinished = self._path.with_name(f".{self._path.name}.{secrets.token_hex(4)}")
         write_text(unfinished, json.dumps(asdict(record)))
         unfinished.replace(self._path)
@@ -208,6 +214,7 @@ class ImportRecorder:
 def _is_running(name: str) -> bool:
     """Whether this is an installed module whose import is in progress."""
     module = sys.modules.get(name)
+    # An ordinary attribute access could make a lazy module load itself.
     spec = object.__getattribute__(module, "__dict__").get("__spec__") if own_modules.file_of(name) else None
     return bool(getattr(spec, "_initializing", False)) and not own_modules.is_user_module(name)
 

@@ -24,8 +24,9 @@ from zrun.watch.rank.context import RankContext
 
 _NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 _applied: dict[str, str] = {}
+"""The variables that `apply` has set to the values of the user's torchrun command."""
 _scripts_own: dict[str, str | None] = {}
-"""For each of the launcher's variables, the value that the script alone would have given it."""
+"""For each of the launcher's variables, the value that the script alone would have given it. None means unset."""
 
 
 @dataclass(slots=True)
@@ -51,9 +52,11 @@ def apply(rank: RankContext) -> None:
     restarts = max(0, rank.attempt - 1)
     env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
     env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
+    # A job from a job file has no torchrun command that could name its run.
     if not rank.settings.torchrun_form:
         env.put("TORCHELASTIC_RUN_ID", env.get(env.JOB))
 
+    # The agent has worked out the values of the user's command. None unsets a variable.
     changes: dict[str, str | None] = json.loads(env.get(env.VARIABLES) or "{}")
     env.drop(env.VARIABLES)
     env.change(changes)
@@ -69,6 +72,7 @@ def apply(rank: RankContext) -> None:
         store.address = env.get("MASTER_ADDR")
         store.port = int(env.get("MASTER_PORT") or 0)
         store.is_private = rank.world_size == 1
+    # So far, the script has set none of the launcher's variables.
     names = [name for name in env.snapshot() if name in env.TORCHRUN or name.startswith("TORCHELASTIC_")]
     _scripts_own.update(dict.fromkeys([*names, *_applied.keys() & {_NCCL_ERRORS}]))
 
@@ -77,10 +81,12 @@ def install(patches: Patches, _rank: RankContext) -> None:
     """Follow the script's assignments to the launcher's variables."""
 
     def assigned(_event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle the audit event of `os.putenv`, whose arguments are the name and the value."""
         if (name := os.fsdecode(arguments[0])) in _scripts_own and not name.startswith("TORCHELASTIC_"):
             _scripts_own[name] = os.fsdecode(arguments[1])
 
     def setdefault(original: Callable[..., Any], environment: Any, key: Any, value: Any) -> Any:
+        # The launcher's value makes this call do nothing, but under `python` it would have set the variable.
         if isinstance(value, str) and _scripts_own.get(key, "") is None:
             _scripts_own[key] = value
         return original(environment, key, value)
@@ -96,7 +102,7 @@ def as_under_python() -> dict[str, str | None]:
 
 
 def adopt(variables: dict[str, str | None], ranks_store: Store) -> None:
-    """Call in one of the script's workers."""
+    """In one of the script's workers, apply the changes from `as_under_python`, and copy its rank's `store`."""
     env.change(variables)
     store.address = ranks_store.address
     store.port = ranks_store.port
@@ -110,5 +116,6 @@ def protect_snapshots() -> None:
     torchrun's mode aborts the communicator, which releases queued kernels to run on incomplete data. A snapshot at the
     fault could then copy their results.
     """
+    # Change only a value that `apply` has set, and that the script has left alone.
     if _applied.pop(_NCCL_ERRORS, None) == env.get(_NCCL_ERRORS):
         env.put(_NCCL_ERRORS, "3")  # end the process without aborting the communicator

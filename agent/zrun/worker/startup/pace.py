@@ -18,6 +18,7 @@ from zrun.core.host.memory import cpu_quota
 from zrun.core.host.procfs import PROC, TICKS_S
 
 SHARE: Final = 0.01
+"""The fraction of a busy CPU that standbys may take."""
 _PERIOD_S: Final = 1.0
 _GAPS: Final = 0.25
 """A CPU that is idle for no more than this share of the time counts as busy: those are the waits within a step."""
@@ -39,14 +40,16 @@ class Pace:
         self._needed = min(standbys, cpus)
         """The number of CPUs that the node's standbys use when they all run."""
         self._share = SHARE * self._needed / standbys
+        """This standby's part of SHARE. Standbys that outnumber the CPUs divide it."""
         self._paid_until = now
+        """The time at which the work so far is paid for. The standby pauses until then."""
 
     def must_pause(self, ran_s: float, waited_s: float, now: float) -> bool:
         """Return whether the work since the previous pause has used up the allowance, and if so charge for it."""
-        due = self._paid_until + min(ran_s, waited_s) / self._share
-        if due > now:
-            self._paid_until = due
-        return due > now
+        paid_until = self._paid_until + min(ran_s, waited_s) / self._share
+        if paid_until > now:
+            self._paid_until = paid_until
+        return paid_until > now
 
     def sleep_s(self, now: float, unix: float) -> float:
         """How long to sleep before asking again, or 0 if the pause is over."""
@@ -54,8 +57,9 @@ class Pace:
 
     def slept(self, seconds: float, idle_s: float) -> None:
         """Shorten the pause for the idle time during a sleep. `idle_s` is summed over the standby's CPUs."""
-        idle = min(1.0, idle_s / self._needed / seconds)
-        self._paid_until -= seconds * max(0.0, idle - _GAPS) / max(_GAPS, 1 - idle) / SHARE
+        idle_fraction = min(1.0, idle_s / self._needed / seconds)
+        # The ratio is that of usable idle time to busy time. The divisor's floor keeps it finite on an idle node.
+        self._paid_until -= seconds * max(0.0, idle_fraction - _GAPS) / max(_GAPS, 1 - idle_fraction) / SHARE
 
 
 class Pacer:
@@ -82,9 +86,9 @@ class Pacer:
             ran_s, waited_s = (now - before for now, before in zip(_read_times(), self._before, strict=True))
             if self._pace.must_pause(ran_s, waited_s, time.monotonic()):
                 while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
-                    idle_s = self._read_idle_s()
+                    idle_before_s = self._read_idle_s()
                     self._hurried = hears_within(self._line, seconds)
-                    self._pace.slept(seconds, self._read_idle_s() - idle_s - self._withheld * seconds)
+                    self._pace.slept(seconds, self._read_idle_s() - idle_before_s - self._withheld * seconds)
                 self._before = _read_times()
 
     def _read_idle_s(self) -> float:

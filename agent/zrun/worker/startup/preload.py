@@ -38,7 +38,7 @@ class NotPreloadableError(Exception):
 
 
 class _Lookups:
-    """A finder that calls `pause` before each module, and keeps a library from importing one of the user's, `own`."""
+    """A finder that finds nothing. It calls `pause` before each import, and refuses the user's modules, in `own`."""
 
     def __init__(self, pause: Callable[[], None]) -> None:
         self._pause = pause
@@ -77,12 +77,12 @@ class Preload:
         self._lookups = _Lookups(pause)
         self._before = set(sys.modules)
         self._first: Import | None = None
-        """The first import that was repeated, with the state that the script must be in there. None if there is
-        none."""
+        """The first import that was repeated, if any. The script must reach it in the recorded state."""
         self._hidden: dict[str, ModuleType] = {}
         self._path: list[tuple[int, str]] = []
         """The entries that the imports added to sys.path, with their positions."""
         self._finders: list[tuple[int, Any]] = []
+        """The finders that the imports added to sys.meta_path, with their positions."""
         self._variables: Variables = {}
         """What the imports changed in the environment."""
         self._late_variables: Variables = {}
@@ -101,9 +101,9 @@ class Preload:
         """
         record = ImportRecord.read(self._record)
         state = ProcessState(None)
-        environment = env.snapshot()
-        path = [*sys.path]
-        finders = [*sys.meta_path]
+        initial_env = env.snapshot()
+        initial_path = [*sys.path]
+        initial_finders = [*sys.meta_path]
 
         diverged = False
         for recorded in record.imports:
@@ -113,6 +113,7 @@ class Preload:
             if must_stop():
                 break
 
+            # `process` is a digest of sys.path, the directory and the like. `own` lists the user's loaded modules.
             current = state.before(recorded.module)
             if current.process != recorded.process or (package == "torch" and recorded.module in left_out):
                 break
@@ -121,11 +122,13 @@ class Preload:
 
             is_repeatable = package in _SELF_CONTAINED or (same_rank and not recorded.own)
             skipped = package in left_out or not is_repeatable
+            # The standby has loaded another module under the name of one of the user's.
             shadowed = any(name in sys.modules for name in recorded.own)
             diverged = diverged or skipped or shadowed or current.packages != recorded.packages
             if not diverged or (package == "torch" and "torch" in sys.modules):
                 self._first = self._first or recorded
-                _set_variables({name: environment.get(name) for name in current.variables} | recorded.variables)
+                # Undo the changes to the environment so far, and apply those that the rank had at this import.
+                _set_variables({name: initial_env.get(name) for name in current.variables} | recorded.variables)
                 self._import(recorded.module, recorded.own)
 
         if "torch" in sys.modules:
@@ -133,14 +136,14 @@ class Preload:
                 if not name.startswith("zrun.integrations"):  # these would import their frameworks
                     self._import(name)
 
-        self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
-        self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in finders]
+        self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
+        self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders]
 
     def _import(self, name: str, own: Collection[str] = ()) -> None:
         """Import a module, and note the variables that it reads and sets. It must not import the user's, `own`."""
         before = env.snapshot()
-        threads = threading.active_count()
-        generators = seeds.generator_states()
+        threads_before = threading.active_count()
+        generators_before = seeds.generator_states()
 
         self._lookups.own = own
         sys.meta_path.insert(0, self._lookups)
@@ -151,9 +154,10 @@ class Preload:
         after = env.snapshot()
         variables = self._late_variables if name.startswith("torch.") else self._variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
-        drew_numbers = not generators.items() <= seeds.generator_states().items()
-        if threading.active_count() > threads or drew_numbers or self._lookups.refused or _is_gpu_open():
+        drew_numbers = not generators_before.items() <= seeds.generator_states().items()
+        if threading.active_count() > threads_before or drew_numbers or self._lookups.refused or _is_gpu_open():
             package = name.partition(".")[0]
+            # Of torch, only this submodule is left out. Of any other library, the whole package is.
             raise NotPreloadableError(name if package == "torch" else package)
 
     def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
@@ -163,12 +167,13 @@ class Preload:
 
         names = [name for name in sys.modules if name not in self._before and not is_standard(name)]
         self._hidden = {name: sys.modules.pop(name) for name in names}
+        # Also take out what the imports have added to these two lists. `exec_module` puts it back.
         lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
         for entries, added in zip(lists, (self._path, self._finders), strict=True):
             entries[:] = [entry for entry in entries if all(entry is not addition for _, addition in added)]
         state = ProcessState(own_modules.script_dir())
 
-        steps: set[int] = set()
+        seen_steps: set[int] = set()
 
         def verify() -> None:
             if not rank.child and state.before(first.module) != first:
@@ -178,10 +183,11 @@ class Preload:
                 )
                 start_over()
 
+        # The rank polls the next two functions. `at_boundary` means that a step or phase has just ended.
         def compare_variables(at_boundary: bool) -> None:
             if at_boundary and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
-                steps.add(step)
-                if len(steps) > 1:  # the first may be the one that the script resumed from
+                seen_steps.add(step)
+                if len(seen_steps) > 1:  # the first may be the one that the script resumed from
                     self._warn_of_variables(rank, without_secrets(state.variables()))
 
         def set_late_variables(at_boundary: bool) -> None:
@@ -198,7 +204,7 @@ class Preload:
 
     def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
         read = self._read - self._variables.keys()
-        self._read = set()
+        self._read = set()  # so that the comparison is made only once
         recorded = ImportRecord.read(self._record).variables
         if recorded is not None and (names := sorted({name for name, _ in now.items() ^ recorded.items()} & read)):
             rank.warn(
@@ -226,6 +232,7 @@ class Preload:
         for index, entry in self._path:
             sys.path.insert(index, entry)
         for index, finder in self._finders:
+            # A finder that was first becomes first again, and any other goes last.
             sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
         _set_variables(self._variables)
 

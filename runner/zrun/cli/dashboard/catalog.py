@@ -35,7 +35,7 @@ class RunCatalog:
 
     def __init__(self, selected: Target | None, log: FilteringBoundLogger) -> None:
         self.secrets: set[str] = set()
-        """The credentials in the arguments of the runs that were read."""
+        """The credentials in the arguments of the runs that were read. The server hides them in its responses."""
         self._selected = selected
         # `_version` is only a part of the cache's key, so that a run whose files have changed is opened again.
         self._open = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
@@ -49,6 +49,7 @@ class RunCatalog:
 
     def summaries(self, skip: int, limit: int, words: str = "") -> dict[str, Any]:
         """Return a page of the job list, newest first, without opening any journal. `words` filter it."""
+        # Each entry is (target, launch time).
         runs = list(self._runs().values())
         with ThreadPoolExecutor(_PARALLEL_QUERIES) as pool:
             if words.strip():
@@ -61,7 +62,8 @@ class RunCatalog:
 
     def query(self, target: Target, resource: str, params: dict[str, str]) -> dict[str, Any] | ArchivedRun:
         """Return the coordinator's response or, if the run has none, the archive that can answer instead."""
-        self._read_command(target)
+        self._read_command(target)  # adds the run's credentials to `secrets`
+        # `target.coordinator` is a standing coordinator, which answers for finished jobs too.
         if target.coordinator or not target.final():
             try:
                 with target.client() as client:
@@ -90,6 +92,7 @@ class RunCatalog:
             if page["now"]["state"] not in FINAL or slurm_record.read(target.folder):
                 status = _status(target)
                 page["now"] |= {"state": status["state"], "reason": status["reason"]}
+            # Leave out the checkpoints that have been deleted since.
             page["story"] = without_deleted(page["story"], target.folder)
         page["now"]["read_only"] = True
         return page

@@ -46,6 +46,7 @@ def serve(selected: Target | None, port: int, announce: Callable[[str, str], Non
     if selected is not None:
         catalog.page(selected)  # report an unreadable run in the terminal
     with tempfile.TemporaryDirectory() as temporary:  # the token is valid only for this process
+        # The listener binds the port, without TLS, and creates an admin token. The browser gets a read-only token.
         listener = Listener(HOST, port, Path(temporary, "token"), None, log, plain_http=False)
     token = tokens.derive(listener.token, tokens.Grant(tokens.Scope.VIEWER))
     query = f"?job={quote(selected.job)}" if selected else ""
@@ -60,6 +61,7 @@ def serve(selected: Target | None, port: int, announce: Callable[[str, str], Non
 
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop)
+        # The token is in the fragment, which a browser does not send as a part of the URL.
         announce(listener.address, f"{listener.address}/login{query}#token={token}")
         await server.serve_until_stopped()
 
@@ -76,6 +78,7 @@ def create_app(catalog: RunCatalog, keys: Keys, stopping: asyncio.Event, log: Fi
     for router in (dashboard_router(), login_router(keys, limiter), _catalog_router(catalog, stopping)):
         app.include_router(router)
     app.router.routes.append(Route("/api/jobs/{path:path}", _JobQuery(catalog), methods=["GET"]))
+    # `wrong` limits the rate of requests with a wrong token.
     return AuthMiddleware(hide_secrets(app, lambda: frozenset(catalog.secrets)), keys, HOST, OPEN_PATHS, wrong=limiter)
 
 
@@ -95,9 +98,13 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
         return catalog.page(catalog.find(job))
 
     async def events(names: list[str], allowed: Callable[[], bool]) -> Events:
-        """Poll the pages of these jobs, and yield each part of a page that has changed."""
+        """Poll the pages of these jobs, and yield each part of a page that has changed.
+
+        The parts are "story", a job's history, and "now", its current state. `allowed` tells whether the browser's
+        token is still valid.
+        """
         targets: dict[str, Target] = {}
-        sent: dict[tuple[str, str], str] = {}
+        last_sent: dict[tuple[str, str], str] = {}
         while not stopping.is_set() and allowed():
             for name in names:
                 try:
@@ -105,14 +112,14 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
                         targets[name] = await asyncio.to_thread(catalog.find, name)
                     current = await asyncio.to_thread(catalog.page, targets[name])
                 except ZrunError:
-                    if (name, "now") in sent:
+                    if (name, "now") in last_sent:
                         return  # the browser shows that its data is stale, and reconnects
                     continue  # the request for the page reports the error
 
                 for kind in ("story", "now"):
                     data = json.dumps(current[kind], separators=(",", ":"))
-                    if sent.get((name, kind)) != data:
-                        sent[name, kind] = data
+                    if last_sent.get((name, kind)) != data:
+                        last_sent[name, kind] = data
                         yield event(kind, data)
 
             with suppress(TimeoutError):

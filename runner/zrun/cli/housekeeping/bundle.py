@@ -25,7 +25,7 @@ _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5
 """How many of the latest attempts and incidents are included, besides the first of each."""
 _FIRST_RANKS: Final = 8
-"""The logs of higher ranks, and of as many nodes, are included only if an incident names them."""
+"""The logs of this many ranks and this many nodes are included. Further ones are only if an incident names them."""
 _PACKAGES: Final = re.compile(
     r"torch.*|nvidia-nccl.*|transformers|accelerate|(pytorch-)?lightning|deepspeed|numpy|uvicorn"
 )
@@ -43,14 +43,17 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     spec = read_json(folder.spec_json)
     stored = decode(StoredSpec, spec)
     job_variables = stored["env"]
-    declared = [*stored["secrets"], *(notifier["url_secret"] for notifier in stored["notify"]), env.TOKEN]
-    scrubber = Scrubber([read_token(folder), *env.select(declared).values()])
-    prepared = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
-    for variables in (env.snapshot(), job_variables, read_json(folder.root / "env.json"), *prepared):
+    secret_names = [*stored["secrets"], *(notifier["url_secret"] for notifier in stored["notify"]), env.TOKEN]
+    scrubber = Scrubber([read_token(folder), *env.select(secret_names).values()])
+    # The scrubber also learns the secrets in every environment that the job may have seen.
+    setup_envs = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
+    for variables in (env.snapshot(), job_variables, read_json(folder.root / "env.json"), *setup_envs):
         scrubber.learn_variables(variables)
 
-    shown = {name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in job_variables.items()}
-    documents = {"verdict.json": status, "spec.json": spec | {"env": shown}, "versions.json": _versions()}
+    masked_variables = {
+        name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in job_variables.items()
+    }
+    documents = {"verdict.json": status, "spec.json": spec | {"env": masked_variables}, "versions.json": _versions()}
     texts = {name: json.dumps(value, indent=2) + "\n" for name, value in documents.items()}
     for path, limit in _select(folder, decode_status(status)["incidents"], lines):
         # A link could lead out of the run directory.
@@ -71,8 +74,8 @@ def _select(folder: RunFolder, incidents: list[IncidentSummary], lines: int) -> 
     attempts = _first_and_newest(sorted(log_files.attempts(folder)))
 
     yield folder.events, None
-    for place in _first_and_newest(sorted(folder.root.glob("incidents/*"))):
-        yield from ((path, None) for path in sorted(place.rglob("*")) if path.suffix in (".json", ".txt"))
+    for incident_folder in _first_and_newest(sorted(folder.root.glob("incidents/*"))):
+        yield from ((path, None) for path in sorted(incident_folder.rglob("*")) if path.suffix in (".json", ".txt"))
     logs = [*folder.root.glob("*.log"), *(log for node in nodes for log in node.glob("*.log"))]
     logs += [node / f"attempt-{attempt}" / "torchrun.log" for node in nodes for attempt in attempts]
     logs += [folder.rank_log(attempt, rank) for attempt in attempts for rank in ranks]

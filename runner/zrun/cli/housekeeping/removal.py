@@ -39,7 +39,10 @@ class Removal:
     spared: dict[Path, str]
 
     def execute(self) -> list[str]:
-        """Delete as much as possible, and return the errors. After one, the run stays listed for another try."""
+        """Delete as much as possible, and return the errors.
+
+        After an error, the files that identify the run stay, so that the user can try again.
+        """
         errors: list[str] = []
         for path in self.paths:
             if errors and path in _identifying_files(self.folder):
@@ -57,7 +60,10 @@ class Removal:
 
 
 def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished: bool = False) -> str:
-    """Return why the run must not be deleted, if anything. With `unfinished`, it need only show no sign of life."""
+    """Return why the run must not be deleted, or "". `others` are the runs that stay, and may need its checkpoints.
+
+    With `unfinished`, a run that has not finished may be deleted too, as long as it shows no sign of life.
+    """
     if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict.is_file()):
         return f"{folder.root} is not a run directory"
     final = read_state(folder) in FINAL
@@ -77,6 +83,7 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
 
 
 def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
+    """Whether `run` keeps its checkpoints inside `folder`, or starts from a checkpoint there."""
     settings = read_spec(run)["checkpoint"]
     places = (run.root / settings["dir"], run.root / settings["resume"])
     return any(place.resolve().is_relative_to(folder.root.resolve()) for place in places)
@@ -85,7 +92,7 @@ def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
 def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
-    paths = list(_walk(folder.root, spared))
+    paths = list(_walk(folder.root, spared))  # also fills `spared`
     staying = {parent for path in spared for parent in path.parents}
     if spared:
         staying.update(_identifying_files(folder))
@@ -107,7 +114,8 @@ def _identifying_files(folder: RunFolder) -> tuple[Path, ...]:
 def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = frozenset()) -> Iterator[Path]:
     """Yield the deletable paths below `directory`, contents first, and add the others to `spared`.
 
-    A pin also holds for a checkpoint of its name that was moved aside, into the control folder.
+    `pinned` has the names of the pinned checkpoints. It is passed down, because a pin still holds for a checkpoint that
+    was moved aside into the control folder.
     """
     if (pins := directory / CONTROL / "pins").is_dir():
         pinned = frozenset(pin.stem for pin in pins.iterdir())

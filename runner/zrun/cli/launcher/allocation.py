@@ -73,14 +73,14 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
         return
 
     # Count the nodes that have failed since the job last made progress, in the attempt that reached the highest step.
-    furthest = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
-    blamed = {
+    furthest_attempt = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
+    failed_nodes = {
         incident["node"]
         for incident in verdict["incidents"]
-        if incident["class"] == "hardware" and incident["attempt"] >= furthest
+        if incident["class"] == "hardware" and incident["attempt"] >= furthest_attempt
     }
-    if len(blamed) > MAX_REQUEUES_WITHOUT_PROGRESS:
-        console.say(f"zrun: not requeuing the job: it failed on {len(blamed)} nodes without progress")
+    if len(failed_nodes) > MAX_REQUEUES_WITHOUT_PROGRESS:
+        console.say(f"zrun: not requeuing the job: it failed on {len(failed_nodes)} nodes without progress")
         return
 
     console.say(f"zrun: requeuing Slurm job {job.id} without {last_fault['node']}")
@@ -89,7 +89,7 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
 
 
 def code_for_slurm(code: int, folder: RunFolder) -> int:
-    """Return the exit code for Slurm.
+    """Return the exit code for Slurm. After a hardware fault, also ask Slurm to requeue the job.
 
     PREEMPTED causes a requeue, so it becomes TIMED_OUT after two consecutive time limits without progress.
     """
@@ -127,6 +127,7 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
             f"placement.labels cannot be used with --on {on}, where nodes have no labels", "--set placement.labels={}"
         )
     if on == "slurm":
+        # `term_stops` makes zrun ask Slurm at a SIGTERM whether the job was cancelled or preempted.
         return Backend(_first_node(), command(agents) if agents else tuple(shlex.split(AGENTS)), term_stops=True)
 
     if on == "ssh":
@@ -138,11 +139,11 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
             raise UsageError(text, "add hosts, or use `--set nodes=N`")
         if not hosts:
             raise UsageError("--on ssh requires a list of hosts", "add `placement: {hosts: [a, b]}` to the job file")
-        host = find_local_address(ssh.resolve_host(hosts[0]))
+        coordinator_host = find_local_address(ssh.resolve_host(hosts[0]))
         from importlib.metadata import version
 
         ssh.check(hosts, version("zrun"))
-        return Backend(host, hosts=tuple(hosts))
+        return Backend(coordinator_host, hosts=tuple(hosts))
 
     if agents:
         return Backend(find_local_address(ANYWHERE), command(agents))
@@ -160,6 +161,7 @@ def restore_backend(folder: RunFolder) -> Backend:
         return previous
     # A fixed port means that each node has joined with a command of its own.
     if previous.port:
+        # The 2 stands for "several nodes", for the wording of the hint.
         raise UsageError(f"srun started {folder.job} with a command on each node", repeat_command(folder.job, 2))
     if slurm_job.from_env() is None:
         raise UsageError(

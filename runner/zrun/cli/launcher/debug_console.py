@@ -28,6 +28,7 @@ class _Prompt:
     rank: int
     channel: DebugChannel
     unshown: str = ""
+    """The rank's output that has not been printed yet."""
     request: str = ""
     """The id of the rank's pending request for a line of input, if any."""
     left_at: float = math.inf
@@ -38,6 +39,7 @@ class _Prompt:
         for message in self.channel.receive():
             self.unshown += message.get("text", "")
             self.request = message.get("request", self.request)
+            # A pending request means that the rank is in the debugger, even if it has left before.
             if message.get("left") or self.request:
                 self.left_at = math.inf if self.request else now
 
@@ -55,10 +57,12 @@ class DebugConsole:
         self._output = output
         self._stdin = stdin
         self._typed = b""
+        """Input that has been read, but not yet sent to a rank."""
         self._attempt = 0
         self._prompts: dict[int, _Prompt] = {}
         self._current: _Prompt | None = None
         self._keepalive_at = -math.inf
+        """When the waiting ranks were last told that a terminal is attached. -inf makes that due at once."""
 
     @property
     def active(self) -> bool:

@@ -34,13 +34,14 @@ def print_warnings(spec: Mapping[str, Any]) -> None:
     stored = decode(StoredSpec, spec)
     nodes = (stored["nodes_min"], stored["nodes_max"])
     nproc = stored["nproc_per_node"]
-    unfilled = check_unexpanded(stored["env"], environment)
+    expansion_warnings = check_unexpanded(stored["env"], environment)
 
     warnings: list[str] = []
+    # These two warnings are only for a job file. `torchrun` is set for a command that was typed after `zrun`.
     if not stored["torchrun"]:
         warnings += _check_launcher_variables(environment)
         warnings += _check_world_size(environment, nodes, nproc)
-    for text in (*warnings, *_check_affinity(nproc), *unfilled, *check_root(environment)):
+    for text in (*warnings, *_check_affinity(nproc), *expansion_warnings, *check_root(environment)):
         console.say(f"zrun: {text}", "yellow")
     print_python(spec)
 
@@ -55,6 +56,7 @@ def print_python(spec: Mapping[str, Any]) -> None:
 def check_unexpanded(variables: Mapping[str, str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each `env` value that appears to expect shell expansion of a variable or `~`."""
     for name, value in variables.items():
+        # `${NAME}` always counts. `$NAME` counts only if this shell has that variable, since it may be plain text.
         references = [
             variable for variable in _VARIABLE.findall(value) if variable in environment or f"${{{variable}}}" in value
         ]
@@ -114,20 +116,24 @@ def _check_world_size(environment: Mapping[str, str], nodes: tuple[int, int], np
     """Warn if a variable such as WORLD_SIZE contradicts the job. `nodes` has its minimum and maximum."""
     if not isinstance(nproc, int):
         return
-    if agents := environment.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
+    if slurm_node_count := environment.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
         environment = {
-            name: value for name, value in environment.items() if not (name.startswith("SLURM_") and value == agents)
+            name: value
+            for name, value in environment.items()
+            if not (name.startswith("SLURM_") and value == slurm_node_count)
         }
 
-    worlds = [count * nproc for count in nodes]
-    wrong = [
+    size_limits = [count * nproc for count in nodes]
+    conflicts = [
         f"{name}={environment[name]}"
         for name in env.WORLD_SIZES
-        if environment.get(name, "").isdigit() and not worlds[0] <= int(environment[name]) <= worlds[1]
+        if environment.get(name, "").isdigit() and not size_limits[0] <= int(environment[name]) <= size_limits[1]
     ]
-    if wrong:
-        ranks = " to ".join(str(count) for count in sorted(set(worlds))) + (" rank" if worlds[1] == 1 else " ranks")
-        yield f"warning: {', '.join(wrong)} in your environment, but the job has {ranks}: using the job file"
+    if conflicts:
+        ranks = " to ".join(str(count) for count in sorted(set(size_limits))) + (
+            " rank" if size_limits[1] == 1 else " ranks"
+        )
+        yield f"warning: {', '.join(conflicts)} in your environment, but the job has {ranks}: using the job file"
 
 
 def _check_affinity(nproc: Any) -> Iterator[str]:

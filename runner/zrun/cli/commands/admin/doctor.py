@@ -85,9 +85,10 @@ def doctor(
 
         job = load_with_env_files(file, env_files)
         run_dir = run_dir or file.absolute().parent / "runs"
-    folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
+    # The folder whose writes and locks are tested. This machine's ./runs is no default for other nodes.
+    runs_folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
     if gpu:
-        return _check_gpus(job, folder, overrides, as_json=as_json)
+        return _check_gpus(job, runs_folder, overrides, as_json=as_json)
 
     python = ""
     workdir = ""
@@ -104,22 +105,23 @@ def doctor(
         return Exit.DONE
 
     address = coordinator or env.get(env.COORDINATOR)
+    # `facts` maps each node's name to what its probe has found. This machine has the name "".
     if nodes or coordinator:
-        facts, silent = _probe_nodes(address, python, workdir, folder)
+        facts, silent_nodes = _probe_nodes(address, python, workdir, runs_folder)
     else:
         from zrun.agent.launch.probe import probe_node
 
-        facts = {"": probe_node(python or default_python(), workdir or ".", folder)}
-        silent = []
+        facts = {"": probe_node(python or default_python(), workdir or ".", runs_folder)}
+        silent_nodes = []
 
-    checks = [check for node, fact in facts.items() for check in judge_node(node, fact)]
+    checks = [check for node, node_facts in facts.items() for check in judge_node(node, node_facts)]
     if nodes or coordinator:
         checks += compare_nodes(facts)
     checks += [
         CheckResult(
             "agent", Severity.PROBLEM, "the agent did not answer in time", "check the agent's log on that node", node
         )
-        for node in silent
+        for node in silent_nodes
     ]
     if all_reduce:
         with connect(address, timeout_s=_CHECK_TIMEOUT_S) as client:
@@ -171,12 +173,14 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
             if not as_json:
                 console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
             add(check_gpus(runs, len(gpus)))
+            # `way_out` is the advice of a check that has found something wrong.
             keep_logs = any(check.way_out for check in checks[first_gpu_check:])
     finally:
         if not keep_logs:
             shutil.rmtree(scratch, ignore_errors=True)
 
     settings = [*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *overrides]
+    # The report has all GPU checks, but of the machine's checks only those that are not OK.
     results = [check for check in checks[:first_gpu_check] if check.weight is not Severity.OK] + checks[
         first_gpu_check:
     ]
@@ -185,8 +189,8 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     file = _write_report(report)
 
     if as_json:
-        more = {"report": report, "report_file": file, "logs": str(scratch) if keep_logs else None}
-        console.put_json(_to_json(checks, {"": facts}, runs.spec.disable_hooks) | more)
+        report_fields = {"report": report, "report_file": file, "logs": str(scratch) if keep_logs else None}
+        console.put_json(_to_json(checks, {"": facts}, runs.spec.disable_hooks) | report_fields)
     else:
         logs_note = f"\nthe logs, which are private, are in {scratch}" if keep_logs else ""
         console.put(f"{logs_note}\nthis report is meant for sharing:\n")

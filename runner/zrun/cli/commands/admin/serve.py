@@ -85,7 +85,8 @@ def coordinator(
     )
     _watch_supervisor(embedded)
     code = run_coordinator(config, [dashboard_router])
-    return 0 if directory is not None and code == STOPPED_BY_SIGNAL else code  # only a supervisor needs this code
+    # A signal is the normal end of a standing coordinator. Only an embedded one's supervisor needs to know of it.
+    return 0 if directory is not None and code == STOPPED_BY_SIGNAL else code
 
 
 @click.command()
@@ -145,6 +146,7 @@ def agent(
         raise UsageError(f"no token file {token_path}")
 
     if respawn:
+        # This process stays as the parent, and runs the same command line without --respawn as its child.
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"], embedded if own_env else None)
     with long_lived_objects():
         _import_structlog()

@@ -78,21 +78,22 @@ def token(
     if output is not None:
         raise UsageError("--output needs --workload", "redirect the output instead")
     if directory is not None:
-        source = {"dir": str(directory)}
+        owner_fields = {"dir": str(directory)}
         access_token = make_token(directory)
         job_id = job or ""
     else:
         target = find(job)
-        source = {"job": target.job}
+        owner_fields = {"job": target.job}
         access_token = _read_admin_token(target)
         job_id = target.job
 
+    # So far this is the admin token. Narrower tokens are computed from it, without asking the coordinator.
     if scope != Scope.ADMIN:
         access_token = _derive_scoped(access_token, Scope(scope), job_id, valid)
     elif valid:
         raise UsageError("the admin token cannot expire", "use --valid with --scope viewer, agent or worker")
     if as_json:
-        console.put_json({**source, "token": access_token})
+        console.put_json({**owner_fields, "token": access_token})
     else:
         console.put(access_token)
     return 0
@@ -107,15 +108,17 @@ def _derive_for_workload(name: str, uid: str, admin: str, valid: str | None) -> 
 
 
 def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str:
-    until = int(time.time() + parse_duration(valid)) if valid else 0
+    """Return a token for `scope` that lasts for the duration `valid`. An expiry time of 0 means no limit."""
+    expires_at = int(time.time() + parse_duration(valid)) if valid else 0
     if scope is not Scope.WORKER:
-        return derive(admin, Grant(scope, until=until))
+        return derive(admin, Grant(scope, until=expires_at))
     if not JOB_ID.fullmatch(job):
         raise UsageError("a worker token requires a job", "pass the full job id: zrun token JOB --scope worker")
-    return derive(admin, Grant(scope, job, until))
+    return derive(admin, Grant(scope, job, expires_at))
 
 
 def _read_admin_token(target: Target) -> str:
+    """Return a standing coordinator's token from the environment, or else the token in the run's directory."""
     admin_token = ""
     if target.coordinator:
         admin_token = token_from_env()

@@ -53,6 +53,7 @@ def import_(
         return Exit.DONE
 
     console.put(report["path"])
+    # `components` maps each component to its key in the source, such as {"model": "ema"}.
     parts = [name if key in {name, "."} else f"{name} (from {key})" for name, key in report["components"].items()]
     console.say(console.clean(f"zrun: imported step {report['step']}: {', '.join(parts)}"))
     if report["left_out"]:
@@ -83,6 +84,7 @@ def _converter() -> tuple[list[str], dict[str, str] | None]:
     from zrun.spec.host_check import with_active_python
     from zrun.spec.job import JobSpec
 
+    # The empty job serves only to find the Python that a launch from this shell would use.
     python = with_active_python(JobSpec("convert", []), env.snapshot()).active_python
     assert python is not None
     return [python, "-m", "zrun.convert"], rank_env(env.snapshot()) | {"PYTHONSAFEPATH": "1"}
@@ -93,8 +95,9 @@ def convert(command: str, source: StoragePath, target: Path, **options: Any) -> 
     request = {"command": command, "source": str(source), "target": str(target), "options": options}
     command_line, variables = _converter()
 
-    with tempfile.NamedTemporaryFile(prefix="zrun-convert-") as output:
-        program = [*command_line, json.dumps(request), output.name]
+    # The child writes its report to this file. It reports an expected error there too, and then exits with 0.
+    with tempfile.NamedTemporaryFile(prefix="zrun-convert-") as report_file:
+        program = [*command_line, json.dumps(request), report_file.name]
         child = subprocess.Popen(program, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         try:
             code = child.wait()
@@ -108,7 +111,7 @@ def convert(command: str, source: StoragePath, target: Path, **options: Any) -> 
             )
         if code:
             raise ZrunError(f"the {command} failed with exit code {code}", "see the messages above")
-        report: dict[str, Any] = json.load(output)
+        report: dict[str, Any] = json.load(report_file)
 
     if "error" in report:
         error = ZrunError(console.clean(report["error"]), console.clean(report["hint"]))

@@ -73,6 +73,7 @@ def ls(where: str | None, as_json: bool) -> int:
         ]
         console.put(console.table(head, cells))
 
+    # Also name the newest checkpoint that the script itself has written, if it still exists.
     with suppress(ZrunError):  # `where` may be a directory instead of a job
         job = find(where)
         if save := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
@@ -105,6 +106,7 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
         for checkpoint in chosen:
             verification = checking.verify(checkpoint.path, advance)
             problems = verification.problems
+            # A verification can fail without proving damage. The mark then stays as it is.
             if verification.ok or verification.damage:
                 _record_verification(checkpoint, verification.damage)
             results.append({**to_row(checkpoint), "ok": not problems, "problems": problems})
@@ -223,6 +225,7 @@ def _rows(directory: StoragePath) -> list[dict[str, Any]]:
 def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     """List the temporary directories of unfinished saves, which are never loaded but use space."""
     now = datetime.now(UTC).timestamp()
+    # `unfinished` knows each directory's step and attempt, and `leftovers` its size and age.
     leftovers = {leftover.path: leftover for leftover in pruning.leftovers(directory, now)}
     rows = []
     for path, step, attempt in reversed(pruning.unfinished(directory)):

@@ -98,11 +98,15 @@ def prune(
         directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
 
-    # A draft that has all its parts is the job's newest state. Its next attempt commits it.
-    finished = {draft.folder for draft, _ in drafts.find_finished(directory)}
-    leftovers = [leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished]
+    # A *draft* is a save that is not committed yet. If it has all its parts, it is the job's newest state and must
+    # stay, because the next attempt commits it.
+    finished_drafts = {draft.folder for draft, _ in drafts.find_finished(directory)}
+    leftovers = [
+        leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished_drafts
+    ]
     old_leftovers = [leftover for leftover in leftovers if leftover.age_s >= age_s and not find_added(leftover.path)]
 
+    # A dry run reports the planned deletions, and a real run those that have succeeded.
     deleted_paths = {decision.found.path for decision in decisions if not decision.keep} | {
         leftover.path for leftover in old_leftovers
     }
@@ -148,6 +152,7 @@ def _delete(
     """Return the deleted paths and the error messages. A failure does not stop the other deletions."""
     deleted_paths: set[StoragePath] = set()
     errors: list[str] = []
+    # Each entry has a path, its size, and a function that deletes it and returns whether it has.
     deletions: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
         (decision.found.path, _bytes(decision), partial(pruning.delete, directory, [decision]))
         for decision in reversed(decisions)

@@ -35,6 +35,7 @@ def resolve_directory(where: str | None) -> StoragePath:
         path = Path(where)
         if not path.is_dir():
             raise NotFoundError(f"no such directory: {where}")
+        # Only a run directory has this file.
         if (path / "spec.json").is_file():
             return _run_checkpoint_dir(path)
         # If the path is a single checkpoint, use its parent.
@@ -43,6 +44,7 @@ def resolve_directory(where: str | None) -> StoragePath:
 
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:
+    """Return a run's checkpoint directory. For a URL, also add the job's variables to this process's environment."""
     spec = read_spec(RunFolder(root))
     location = parse_location(spec["checkpoint"]["dir"], root)
     if not isinstance(location, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)
@@ -75,10 +77,10 @@ def select_checkpoint(directory: StoragePath, where: str | None, step: int | Non
         ]
         step = named[0].step if named else None
     if step is None:
-        good = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
-        if not good:
+        complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
+        if not complete:
             raise NotFoundError(f"no complete checkpoint in {directory}", "see `zrun ckpt ls` for the reasons")
-        return good[0]
+        return complete[0]
     return find_step(directory, checkpoints, step)
 
 

@@ -50,6 +50,7 @@ def batches(
 
 
 def _look_up_batch(target: Target, step: int | None, batch: str | None) -> dict[str, Any]:
+    """Return a batch's contents from the run directory, or from the coordinator if the run has no directory here."""
     if target.folder is None:
         with target.client() as client:
             contents: dict[str, Any] = client.read(target.job, "batches", step=step, batch=batch)
@@ -78,9 +79,12 @@ def _format_recorded(contents: BatchContents) -> list[str]:
         lines[0] += f", {len(contents['samples'])} samples, as {contents['samples_are']}"
     lines += _format_shares(contents["ranks"])
 
-    for other in contents["earlier"]:
+    for earlier_batch in contents["earlier"]:
         difference = "other samples" if contents["samples"] else "another position or content"
-        lines += [f"{usage}, attempt {other['attempt']}, had {difference}", *_format_shares(other["ranks"])]
+        lines += [
+            f"{usage}, attempt {earlier_batch['attempt']}, had {difference}",
+            *_format_shares(earlier_batch["ranks"]),
+        ]
     if len(uses := contents["uses"]) > 1:
         lines.append("used in " + ", ".join(f"step {use['step']} of attempt {use['attempt']}" for use in uses))
     return lines
@@ -90,10 +94,10 @@ def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
     """Format each rank's part of a batch."""
     lines = []
     for share in shares:
-        contents = list(map(json.dumps, share["samples"]))
+        descriptions = list(map(json.dumps, share["samples"]))
         if numbers := share.get("stream_batches"):
-            contents.append(describe_stream_batches(numbers))
-        lines.append(f"  rank {share['rank']}, {share['batch']}: {', '.join(contents)}")
+            descriptions.append(describe_stream_batches(numbers))
+        lines.append(f"  rank {share['rank']}, {share['batch']}: {', '.join(descriptions)}")
     return lines
 
 
@@ -102,28 +106,29 @@ def _format_batch(contents: BatchContents) -> list[str]:
         return _format_recorded(contents)
 
     usage = "skipped" if contents["skipped"] else f"step {contents['step']}"
-    data = contents["data"]
+    data_order = contents["data"]
     head = f"{contents['batch']}: {usage}, epoch {contents['epoch']}, {len(contents['samples'])} samples"
     lines = [
         head if contents["known_end"] else f"{head} (fewer if its epoch ended in it)",
         f"  {contents['samples_are']}: {', '.join(map(str, contents['samples']))}",
-        f"  data {data['fingerprint']}, seed {data['seed']}, global batch {data['global_batch']}",
+        f"  data {data_order['fingerprint']}, seed {data_order['seed']}, global batch {data_order['global_batch']}",
     ]
-    if data["skip"]:
-        lines.append(f"  skipped from now on: {', '.join(data['skip'])}")
+    if data_order["skip"]:
+        lines.append(f"  skipped from now on: {', '.join(data_order['skip'])}")
     return lines
 
 
 def _replay(target: Target, batch: str, debug: bool) -> int:
     from zrun.launch.replay import replay_batch
 
-    # Such an id belongs to a batch that zrun has only observed, and cannot produce again.
+    # An id that is derived from a batch's content means that zrun has only observed it, and cannot produce it again.
     if names_content(batch):
         raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")
 
-    folder, checkpoints, skip = _locate(target)
-    facts = read_facts(folder, checkpoints)
-    if facts.kind != "sampler":  # reject an invalid id before starting the script
-        describe_batch(facts, skip, step=None, batch=batch)
+    folder, checkpoints, quarantined = _locate(target)
+    data_facts = read_facts(folder, checkpoints)
+    if data_facts.kind != "sampler":  # reject an invalid id before starting the script
+        describe_batch(data_facts, quarantined, step=None, batch=batch)
+    # The replay executes the run's stored command, so refuse another user's run directory.
     check_own(folder)
-    return replay_batch(folder, facts, skip, batch, debug=debug)
+    return replay_batch(folder, data_facts, quarantined, batch, debug=debug)

@@ -76,14 +76,15 @@ def ls(
 
     wanted_labels = dict(parse_label(text) for text in labels)
     wanted_states = _parse_states(state) if state else set()
-    oldest = time.time() - parse_duration(since) if since else 0.0
-    all_rows = _list_remote(address, oldest) if address else _list_local(oldest)
+    earliest_start = time.time() - parse_duration(since) if since else 0.0
+    all_rows = _list_remote(address, earliest_start) if address else _list_local(earliest_start)
+    # These are generators, so that only as many jobs are asked for their status as it takes to fill the list.
     labelled = (
         row if as_json else _as_shown(row) for row in all_rows if wanted_labels.items() <= row["labels"].items()
     )
     chosen = (row for row in labelled if not wanted_states or wanted_states & {row["state"], row["condition"]})
     rows = list(islice(chosen, None if everything else 30))
-    add_disk_use(rows, "dir")
+    add_disk_use(rows, "dir")  # measures each row's "dir", and adds "disk_bytes" and "disk_exact"
 
     if as_json:
         console.put_json(rows)
@@ -134,7 +135,7 @@ def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
 def _row(job: str, name: str, status: StatusView, folder: str, started: float | None) -> dict[str, Any]:
     """Return one job as `--json` shows it."""
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
-    last = last_attempt(status)
+    newest_attempt = last_attempt(status)
     spec = read_spec(RunFolder(Path(folder)) if folder else None)
 
     return {
@@ -143,8 +144,8 @@ def _row(job: str, name: str, status: StatusView, folder: str, started: float | 
         "state": status["state"],
         "condition": status["condition"],
         "reason": status["reason"],
-        "step": status["step"] or last["last_step"],
-        "attempt": status["attempt"] or last["attempt"] or None,
+        "step": status["step"] or newest_attempt["last_step"],
+        "attempt": status["attempt"] or newest_attempt["attempt"] or None,
         "live": status["live"],
         "started": stamp,
         "dir": folder,
@@ -157,6 +158,7 @@ def _row(job: str, name: str, status: StatusView, folder: str, started: float | 
 
 
 def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a row for the table: its condition replaces its state, and its reason says if progress is overdue."""
     shown = as_shown(decode_status(row))
     reason = "; ".join(filter(None, [describe_overdue(shown), shown["reason"]]))
     return row | {"state": shown["state"], "reason": reason}
@@ -165,15 +167,17 @@ def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
 def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
     """Yield each run's command, or only the options in which it differs from others of its name.
 
+    Two runs of `train.py --epochs 3` with different rates are shown as `… --lr 0.1` and `… --lr 0.2`.
+
     An absolute path of the program, as a tool gives it, would fill the column. It is cut down to the file's name.
     """
     parts = [_BEFORE_OPTION.split(row["command"]) for row in rows]
-    shared: dict[str, set[str]] = {}
+    common_parts: dict[str, set[str]] = {}
     for row, own_parts in zip(rows, parts, strict=True):
-        shared.setdefault(row["name"], set(own_parts)).intersection_update(own_parts)
+        common_parts.setdefault(row["name"], set(own_parts)).intersection_update(own_parts)
 
     for row, own_parts in zip(rows, parts, strict=True):
-        differing = [part for part in own_parts if part not in shared[row["name"]]]
+        differing = [part for part in own_parts if part not in common_parts[row["name"]]]
         if 0 < len(differing) < len(own_parts):
             yield " ".join(["…", *differing])
         else:

@@ -51,6 +51,7 @@ def metrics(
             _write_json_lines(select())
         else:
             _write_csv(select)
+    # A reader such as `head` has left. That is an OSError too, but no failure of the export.
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -60,15 +61,16 @@ def metrics(
 
 def _check_known(wanted: dict[str, set[Any]], records: Iterator[Record]) -> None:
     """Raise NotFoundError unless each wanted metric, rank and attempt occurs. Reads no further than needed."""
-    known: dict[str, set[Any]] = {kind: set() for kind in wanted}
-    while kind := next((kind for kind in wanted if not wanted[kind] <= known[kind]), None):
+    seen: dict[str, set[Any]] = {kind: set() for kind in wanted}
+    # `kind` is the first of "metric", "rank" and "attempt" of which a wanted value has not been seen yet.
+    while kind := next((kind for kind in wanted if not wanted[kind] <= seen[kind]), None):
         if (record := next(records, None)) is None:
-            listed = console.one_line(", ".join(map(str, sorted(known[kind])[:_MOST_LISTED])))
-            missing = min(wanted[kind] - known[kind])
+            listed = console.one_line(", ".join(map(str, sorted(seen[kind])[:_MOST_LISTED])))
+            missing = min(wanted[kind] - seen[kind])
             raise NotFoundError(f"there are no values of {kind} {missing!r}", f"{kind}s with values: {listed}")
-        known["metric"].update(record.values)
-        known["rank"].add(record.rank)
-        known["attempt"].add(record.attempt)
+        seen["metric"].update(record.values)
+        seen["rank"].add(record.rank)
+        seen["attempt"].add(record.attempt)
 
 
 def _fixed_fields(record: Record) -> list[Any]:
@@ -84,15 +86,16 @@ def _write_json_lines(records: Iterator[Record]) -> None:
 def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
     """Write one column for each metric, in two passes over the records.
 
-    The first pass finds the columns. A running job may add a metric before the second, which ends the export.
+    The first pass finds the columns. If a running job adds a metric after that, the export ends before the first
+    record that has it.
     """
     names = dict.fromkeys(name for record in select() for name in record.values)
-    taken = {*_FIXED, *names}
+    used_titles = {*_FIXED, *names}
     head = []
     for name in names:
         title = name
         # A metric may have the name of a fixed column, such as `step`.
-        while name in _FIXED and title in taken:
+        while name in _FIXED and title in used_titles:
             title += "_"
         head.append(_text_cell(title))
 

@@ -19,10 +19,11 @@ from zrun.wire.profile import PENDING, Operator, Profile
 _POLL_S: Final = 0.2
 _FIRST_REPLY_S: Final = 20.0
 _NEXT_REPLY_S: Final = 1000.0
-"""The agent itself gives up sooner."""
+"""The longest wait in a state once the agent has replied. A live agent gives up sooner, and reports that."""
 _QUIET_S: Final = 3.0
 """A shorter wait is not announced."""
 _WAITS_FOR: Final = {"asked": "its agent", "waiting": "the end of a step", "recording": "the recording"}
+"""The states of a pending request, in order, each with what the rank waits for in it."""
 
 
 @job_command
@@ -54,8 +55,8 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
 
 def _wait(client: Client, target: Target, profile: Profile) -> Profile:
     """Poll until the request has ended. Raises ZrunError if its agent cannot answer any more."""
-    since = time.monotonic()
-    announced = ""
+    state_began_at = time.monotonic()
+    announced_state = ""
     while profile.state in PENDING:
         time.sleep(_POLL_S)
         previous_state = profile.state
@@ -65,13 +66,13 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
             raise UnreachableError(f"{target.job} ended before the profile did", "see `zrun status`") from error
 
         if profile.state != previous_state:
-            since = time.monotonic()
-        waited_s = time.monotonic() - since
+            state_began_at = time.monotonic()
+        waited_s = time.monotonic() - state_began_at
         if waited_s > (_FIRST_REPLY_S if profile.state == "asked" else _NEXT_REPLY_S):
             hint = "it may have restarted, or be of an older release of zrun"
             raise ZrunError(f"the agent on {profile.node} did not answer", hint)
-        if waited_s > _QUIET_S and announced != profile.state:
-            announced = profile.state
+        if waited_s > _QUIET_S and announced_state != profile.state:
+            announced_state = profile.state
             console.say(f"zrun: rank {profile.rank}: waiting for {_WAITS_FOR[profile.state]}")
     return profile
 

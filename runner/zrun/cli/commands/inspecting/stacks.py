@@ -26,21 +26,21 @@ _TIMEOUT_S = 15.0
 @click.option("--rank", metavar="R[,R]", help="Show only these ranks, for example 0,2 or 0-7.")
 def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     """Show the current stack traces of JOB's ranks, grouping identical stacks. The main thread comes last."""
-    chosen = set(parse_numbers(rank, "rank")) if rank else None
+    chosen_ranks = set(parse_numbers(rank, "rank")) if rank else None
     _refuse_if_over(target)
 
     with target.live_client() as client:
         status = target.status()
-        failing = status["state"] == JobState.STOPPING and last_incident(status)["open"]
-        ending = failing or status["state"] == JobState.RECOVERING
-        all_groups = _incident_stacks(client, target.job, status) if ending else []
-        expected = sum(len(node["ranks"]) for node in status["nodes"])
+        stops_for_fault = status["state"] == JobState.STOPPING and last_incident(status)["open"]
+        is_attempt_ending = stops_for_fault or status["state"] == JobState.RECOVERING
+        all_groups = _incident_stacks(client, target.job, status) if is_attempt_ending else []
+        rank_count = sum(len(node["ranks"]) for node in status["nodes"])
         if not all_groups:
-            all_groups = _collect_stacks(client, target.job, expected)
+            all_groups = _collect_stacks(client, target.job, rank_count)
         if not all_groups:  # a fault may have ended the attempt in the meantime
             all_groups = _incident_stacks(client, target.job, target.status(), since=status)
 
-    groups = filter_ranks(all_groups, chosen)
+    groups = filter_ranks(all_groups, chosen_ranks)
     if as_json:
         console.put_json(groups)
     elif not groups:
@@ -66,10 +66,13 @@ def _refuse_if_over(target: Target) -> None:
 
 
 def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStatus | None = None) -> list[StackGroup]:
-    """Return the stacks taken before the ranks were killed, if an incident ended the attempt that `since` showed."""
-    before = since or status
-    attempt = before["attempt"]
-    if before["state"] == JobState.STARTING:  # the incident that caused this start counts too
+    """Return the stacks of the last incident in `status`, or [] if that incident belongs to an older attempt.
+
+    `since` is the status at the start of this command, by default `status`. It says which attempt the user means.
+    """
+    initial_status = since or status
+    attempt = initial_status["attempt"]
+    if initial_status["state"] == JobState.STARTING:  # the incident that caused this start counts too
         attempt -= 1
     incident = last_incident(status)
     if not status["incidents"] or incident["attempt"] < attempt:
@@ -91,6 +94,7 @@ def _collect_stacks(client: Client, job: str, expected: int) -> list[StackGroup]
             answer = decode(StackCapture, client.read(job, "stacks"))
         except NotFoundError:
             answer = None  # none has been written yet
+        # Ignore a dump from before this request. The timestamps can be compared as text.
         if answer is not None and (answer["taken"] or "") >= requested_at:
             groups = answer["groups"]
             if len(answer["ranks"]) >= expected:

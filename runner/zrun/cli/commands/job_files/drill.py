@@ -32,12 +32,14 @@ from zrun.spec.job import JobSpec
 
 _REPORT: Final = "report.json"
 _COMMAND: Final = "drilled command"
+"""The key in `ctx.meta` under which `_FileOrCommand` leaves the split command line, if it has no job file."""
 
 
 class _FileOrCommand(click.Command):
     """Keeps a command's words from click, which would interpret the options of torchrun and of the script."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # click parses *resiliently* for shell completion. `split.own` has the drill's own options.
         if not ctx.resilient_parsing and (split := drilled_command.split(args)) is not None:
             ctx.meta[_COMMAND] = split
             args = [*split.own, "--", "COMMAND"]  # click requires a FILE
@@ -151,7 +153,7 @@ def _can_protect_files(request: DrillRequest) -> bool:
 
 
 def _caches() -> tuple[Path, ...]:
-    """Return the folders that other jobs share, and that hold no checkpoint of the user."""
+    """Return the folders that a drill does not put back: other jobs share them, and they hold no checkpoints."""
     cache = Path(env.get("XDG_CACHE_HOME") or "~/.cache").expanduser()
     hugging_face = Path(env.get("HF_HOME") or cache / "huggingface").expanduser()
     return (
@@ -162,7 +164,7 @@ def _caches() -> tuple[Path, ...]:
 
 
 def _run_drill(request: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
-    become_subreaper()  # so that no process of a run gets out of sight
+    become_subreaper()  # a run's orphaned processes become children of this one, and so can still be found
     with _bar() as on_step:
         return Procedure(request, on_step, console.say).run(faults)
 

@@ -29,6 +29,7 @@ from zrun.spec.syntax.problem import Wrong
 
 _OWN: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
 _OF_A_RESUME: Final = ("step", "skip-batches")
+"""The parser leaves out these options of `zrun`, which only a resume takes."""
 _PARSER: Final = replace(
     torchrun_form.PARSER,
     launcher="zrun drill",
@@ -38,6 +39,7 @@ _PARSER: Final = replace(
 )
 _REFUSED: Final = ("resume", "allow-changed", "observe", "dry-run")
 _SET_BY_DRILL: Final = ("fresh", "name", "run-dir")
+"""These options are accepted, but not passed on, because the drill chooses them for each run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class Words:
     own: list[str]
     """The drill's options."""
     options: list[tuple[str, str]]
-    """Those of `zrun` and of torchrun."""
+    """The options of `zrun` and of torchrun, such as `("nproc-per-node", "2")`."""
     program: list[str]
 
 
@@ -67,6 +69,7 @@ def _is_job_file(path: Path) -> bool:
     """Whether the path is a job file. That may have any name, so an unknown suffix is judged by the contents."""
     if path.suffix in (".yaml", ".yml", ".json", ".py", ".sh"):
         return path.suffix not in (".py", ".sh")
+    # The empty Translation serves only to read the start of the file.
     head = Translation([], Path.cwd(), {}).read_head(path)
     return any(line.startswith("run:") for line in head.splitlines()) and not head.startswith("#!")
 
@@ -83,6 +86,8 @@ def read(words: Words, variables: Sequence[str], env_files: Sequence[Path], over
 
     pairs = [*words.options, *(("set", override) for override in overrides)]
     try:
+        # The form is RANKS if zrun takes torchrun's place, and so reads its PET_* variables. Otherwise the program is
+        # a whole command. It is judged as in `zrun PROGRAM`, without the word `run`.
         form = choose_form(typed_options, words.program, env.snapshot(), says_run=False)
         options = (torchrun.options_from_environment(env.snapshot()) if form is Form.RANKS else {}) | typed_options
         spec = read_request(form, options, pairs, words.program).spec
@@ -93,7 +98,7 @@ def read(words: Words, variables: Sequence[str], env_files: Sequence[Path], over
 
     assigned = dict(variable.split("=", 1) for variable in variables if "=" in variable)
     return DrillRequest(
-        None,
+        None,  # there is no job file
         spec,
         tuple(words.program),
         tuple(_to_word(name, value) for name, value in pairs if name not in _SET_BY_DRILL),

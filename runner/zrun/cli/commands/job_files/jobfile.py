@@ -36,6 +36,9 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     try:
         from_files = read_env_files(env_files, env.snapshot())
         spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
+
+        # Whether the checkpoint directory may be used depends on the run that a launch would resume. Finding that run
+        # takes the `additions`, which are what the options and this shell add to the job file.
         readable = [path for path in env_files if path.is_file()]  # a pipe is empty by now
         additions = JobInput.read(file, readable, overrides=overrides).additions(spec)
         resumed_job = JobFile(default_runs_folder(file.parent), spec, additions=additions).find_resumable()
@@ -52,14 +55,15 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
             console.put_json({"file": str(file), "error": str(error), "hint": error.hint, "problems": problems})
         raise
 
-    unused = find_unused(spec, Way.UNKNOWN)
-    for text in (*unused, *check_job_timeouts(spec)):
+    # It is not known where the job will be launched: on this machine, on Slurm or elsewhere.
+    unused_field_warnings = find_unused(spec, Way.UNKNOWN)
+    for text in (*unused_field_warnings, *check_job_timeouts(spec)):
         console.say(f"zrun: warning: {text}", "yellow")
     for text in inherited.check_unexpanded(spec.env, env.snapshot()):
         console.say(f"zrun: {text}", "yellow")
 
     if as_json:
-        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": unused})
+        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": unused_field_warnings})
         return 0
     nodes = str(spec.nodes_min) if spec.nodes_min == spec.nodes_max else f"{spec.nodes_min}:{spec.nodes_max}"
     run = shorten(shlex.join(spec.run))
@@ -72,7 +76,10 @@ def _notify(text: str) -> None:
 
 
 class _WithCommand(click.Command):
-    """Treats everything after its own arguments as the value of --run."""
+    """Treats everything after the options and the file of `zrun init` as the value of --run.
+
+    So `zrun init a.yaml python train.py` becomes `zrun init a.yaml --run 'python train.py'`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         index = 0

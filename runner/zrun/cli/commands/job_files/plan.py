@@ -81,17 +81,18 @@ def build_benchmark_job(spec: JobSpec) -> JobSpec:
 
 
 def _wait_for_measurements(client: Client, job: str) -> Mapping[str, Any]:
-    shown = ""
+    shown_reason = ""
     while True:
         status = decode_status(client.status(job))
         state = status["state"]
-        if state == JobState.PENDING and status["reason"] != shown:
-            shown = status["reason"]
-            console.say(f"zrun: {job} is pending: {shown}")
+        if state == JobState.PENDING and status["reason"] != shown_reason:
+            shown_reason = status["reason"]
+            console.say(f"zrun: {job} is pending: {shown_reason}")
         if state in FINAL:
             break
         time.sleep(_EVERY_S)
 
+    # The benchmark reports its results as a metric of its job.
     links = status["metrics"].get("links")
     if state != JobState.SUCCEEDED:
         raise ZrunError(f"{job} is {state}: {status['reason']}", f"see `zrun logs {job}`")
@@ -147,6 +148,7 @@ def plan(
     context = planning.build_context(spec, runs_dir)
     address = coordinator or env.get(env.COORDINATOR)
 
+    # The calls below fill in missing inputs, and note in `origins` where each value has come from.
     origins: dict[str, str] = {}
     if spec is not None:
         inputs = planning.with_earlier_run(inputs, context, origins)
@@ -155,8 +157,8 @@ def plan(
     else:
         inputs = local_plan.with_saved_links(inputs, origins, address)
 
-    every_s = planning.every_s(spec, context) if spec else None
-    estimate = local_plan.compute_plan(inputs, resolve_model_size(inputs, context), every_s, origins)
+    save_interval_s = planning.every_s(spec, context) if spec else None
+    estimate = local_plan.compute_plan(inputs, resolve_model_size(inputs, context), save_interval_s, origins)
     estimate["measured_wraps"] = _measure_wraps(inputs, context) if measure_wrap else None
     if as_json:
         console.put_json(estimate)
@@ -183,7 +185,7 @@ def _load_inputs(options: dict[str, str], file: Path | None, overrides: tuple[st
 
     spec = load_job(file, overrides=overrides)
     block = planning.get_plan_inputs(spec)
-    # An option for one of these replaces the other one in the file.
+    # `params` and `model` are two ways to give the model's size, so --params drops the file's `model`, and vice versa.
     for name, alternative in (("params", "model"), ("model", "params")):
         if name in values and alternative not in values:
             block = replace(block, **{alternative: None})

@@ -82,6 +82,7 @@ class LaunchOptions:
     join_timeout_s: float | None = None
     """Set if other nodes join by themselves."""
     observer: RunObserver = field(default_factory=RunObserver)
+    """Is told which run the launch has chosen."""
 
 
 class _WithOptionalResume(click.Command):
@@ -159,6 +160,7 @@ def launch(
 
     Arguments after -- are appended to the script's arguments.
     """
+    # `resume` is None without the option, "" for a bare --resume, and an id for --resume=JOB.
     if fresh and resume is not None:
         raise UsageError("--fresh contradicts --resume", "keep one of the two")
 
@@ -169,6 +171,7 @@ def launch(
         return launch_embedded(resumed, JobFile(run_dir, resumed, allocation, resume=resume), options)
 
     overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
+    # Normally this is None, and the text is read from the file.
     text = sys.stdin.read() if stdin else _find_earlier_text(file, run_dir)
     job_input = JobInput.read(file, env_files, text, variables=variables, overrides=overrides, arguments=arguments)
     spec = job_input.load(
@@ -187,6 +190,7 @@ def launch(
 
     agents_have_own_zrun = agent_zrun or on == "kubernetes" or address
     if not agents_have_own_zrun:
+        # Let the ranks use this shell's Python, in case zrun is installed apart from it.
         spec = with_active_python(spec, env.snapshot())
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
     additions = job_input.additions(spec)
@@ -199,6 +203,7 @@ def launch(
     spec = inherited.inherit_non_utf8(spec)
     _warn_of_settings(spec)
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
+    # Keep the file's text, without secrets, for `_find_earlier_text` after a requeue.
     if allocation is not None and not stdin:
         job_file = replace(job_file, source=(file.absolute(), hide(job_input.text, env.select(spec.secrets))))
 
@@ -208,6 +213,7 @@ def launch(
         return run_pod(job_file, address, once)
     if address:
         target, continued = submit_run(job_file, address, attach=attach, once=once)
+        # A viewer that is not the `owner` only detaches at Ctrl-C, and leaves the job running.
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
     return launch_embedded(spec, job_file, options)
 
@@ -279,7 +285,8 @@ def _submit_to_slurm(job_input: JobInput, job_file: JobFile, options: LaunchOpti
         hint = f"`zrun resume {job_file.resume}` submits its task alone"
         raise UsageError("--resume=JOB names one run, but each task of the array needs its own", hint)
 
-    launches = []
+    # Each task of a job array gets a run, and loads the file with its own id. Without an array, the task is "".
+    task_job_files = []
     for task in tasks:
         task_spec = spec
         if task:
@@ -287,12 +294,13 @@ def _submit_to_slurm(job_input: JobInput, job_file: JobFile, options: LaunchOpti
             task_spec = job_input.load(allow_changed=spec.allow_changed, caller_env=variables)
             task_spec = msgspec.structs.replace(task_spec, active_python=spec.active_python)
         task_spec = inherited.inherit_non_utf8(task_spec)
-        launches.append(replace(job_file, spec=task_spec, slurm=slurm_job.SlurmJob("", task=task)))
+        # Slurm has not assigned a job id yet.
+        task_job_files.append(replace(job_file, spec=task_spec, slurm=slurm_job.SlurmJob("", task=task)))
 
     agent_flags = _forward_agent_flags(options)
     request = job_input.for_batch_script(spec, find_executable(), [*_forward_launch_flags(job_file), *agent_flags])
     inherited.print_python(spec_to_dict(spec))  # the batch script inherits this PATH
-    return follow(slurm.submit(request, launches, agent_flags), detach=options.detach, as_json=options.as_json)
+    return follow(slurm.submit(request, task_job_files, agent_flags), detach=options.detach, as_json=options.as_json)
 
 
 def _forward_launch_flags(job_file: JobFile) -> list[str]:
@@ -315,6 +323,7 @@ def _forward_agent_flags(options: LaunchOptions) -> list[str]:
 
 
 def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
+    """Return how the job gets its nodes, which decides which of its fields have no effect."""
     if on == "kubernetes":
         return Way.KUBERNETES
     if on == "slurm" and (slurm_job.from_env() is None or agents):  # zrun's own batch script passes --agents

@@ -36,17 +36,19 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
 
     Pinned checkpoints stay, as does everything outside the run directory.
     """
+    # An empty argument, as from an unset shell variable, must not select the default job. "-" matches none.
     folders = dict.fromkeys(find(job or "-").local_folder() for job in jobs)
-    others = [folder for folder in _known_runs() if folder not in folders]
+    kept_runs = [folder for folder in _known_runs() if folder not in folders]
     for folder in folders:
-        if obstacle := find_obstacle(folder, others, unfinished=unfinished):
+        if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
             if not find_obstacle(folder, [], unfinished=True):
                 hint += ", or pass --unfinished if it was interrupted"
+            # An obstacle such as "it is still running" is about the run's own state. The hint fits no other kind.
             raise UsageError(f"{folder.job} cannot be deleted: {obstacle}", hint if obstacle.startswith("it ") else "")
 
     ask = not yes and sys.stdin.isatty()
-    return _remove([*folders], others, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
+    return _remove([*folders], kept_runs, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
 
 
 @click.command("clean")
@@ -60,10 +62,10 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
 
     Pinned checkpoints stay, as does everything outside the run directories.
     """
-    latest = time.time() - parse_duration(older_than)
+    cutoff = time.time() - parse_duration(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
     known = _known_runs()
-    old = [run for run in known if _ended_at(run) <= latest and _state(run) in states]
+    old = [run for run in known if _ended_at(run) <= cutoff and _state(run) in states]
 
     # A run that is kept may use the checkpoints of another old one, so repeat until nothing changes.
     while obstacles := _find_obstacles(old, known):
@@ -111,6 +113,7 @@ def _remove(
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
                 obstacle = find_obstacle(folder, others, unfinished=unfinished)
                 if not obstacle:
+                    # The record beside the checkpoints must not lead a later command to the deleted run.
                     command_record.withdraw(folder)
                 problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
@@ -125,6 +128,7 @@ def _remove(
 
 
 def _describe(removal: Removal) -> dict[str, Any]:
+    """Return a run as `--json` shows it. `only_copies` is saved work that may exist nowhere else."""
     folder = removal.folder
     only_copies = find_only_copies(folder, removal.paths)
     return {

@@ -79,10 +79,11 @@ def resume(
     if target.coordinator:
         options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
         with target.client() as client:
-            wanted = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
-            client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
+            secret_names = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
+            client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(secret_names))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
 
+    # If the run cannot be resumed from here, the error suggests another command, with these flags.
     typed_options = [("step", step), ("skip-batches", skip_batches), *(("allow-changed", key) for key in allow_changed)]
     repeated_flags = "".join(
         f" --{name} {shlex.quote(str(value))}" for name, value in typed_options if value is not None
@@ -97,13 +98,13 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
     """
     if target.folder is None or slurm_job.from_env() is not None:
         return target
-    whole = slurm_queue.find_whole_job(target.folder)
-    if whole == target.folder or slurm_record.read_submission(whole) is None:
+    enclosing_run = slurm_queue.find_whole_job(target.folder)
+    if enclosing_run == target.folder or slurm_record.read_submission(enclosing_run) is None:
         return target
     if step is not None:
-        why = f"{target.job} is a launch of {whole.job}, and --step cannot submit it alone"
+        why = f"{target.job} is a launch of {enclosing_run.job}, and --step cannot submit it alone"
         raise UsageError(why, "give this command inside an allocation")
-    return Target(whole.job, read_spec(whole)["name"], whole)
+    return Target(enclosing_run.job, read_spec(enclosing_run)["name"], enclosing_run)
 
 
 def _secrets_in(target: Target) -> list[str]:
@@ -116,8 +117,9 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
     """Read the stored spec. Keeps its `allow_changed` unless new keys are given."""
     spec = read_json(target.folder.spec_json) if target.folder else {}
     record = slurm_record.read(target.folder)
+    # If no allocation has begun since the submission, only the submission has the current spec.
     if record is not None and record["submission"] is not None and record["restarts"] is None:
-        spec = record["submission"]["resumed_spec"] or record["submission"]["spec"]  # no allocation has stored it
+        spec = record["submission"]["resumed_spec"] or record["submission"]["spec"]
     if not spec:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
     return {**spec, "allow_changed": list(allow_changed)} if allow_changed else spec
@@ -160,7 +162,10 @@ def _restore_environment(folder: RunFolder, spec: JobSpec, repeated_flags: str) 
 
 
 def _check_not_held(target: Target) -> None:
-    """Raise UsageError if a Slurm job may still continue the run. An allocation may succeed one that is ending."""
+    """Raise UsageError if a Slurm job may still continue the run, which is then *held*.
+
+    Inside an allocation, the narrower test `is_reserved` applies, so that it can take over from a job that is ending.
+    """
     standing = slurm_queue.look_up(target.folder)
     if standing is not None and (standing.is_reserved if slurm_job.from_env() else standing.is_held):
         raise UsageError(f"{target.job} is live", target.resume_hint())
@@ -194,10 +199,10 @@ def _resume_embedded(
 ) -> int:
     """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
     folder = target.folder
-    spec = _read_spec(target, allow_changed)
-    stored = decode(StoredSpec, spec)
+    spec_json = _read_spec(target, allow_changed)
+    stored = decode(StoredSpec, spec_json)
     assert folder is not None
-    check_own(folder)
+    check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
 
     state = read_state(folder)
     if target.final() or not coordinator_responds(folder):
@@ -215,20 +220,21 @@ def _resume_embedded(
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow
 
-        _submit_again(target, spec_from_dict(spec), rollback)
+        _submit_again(target, spec_from_dict(spec_json), rollback)
         return follow([folder], detach=detach, as_json=as_json)
 
     slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
-    runs.check_secrets(spec_from_dict(spec).secret_names)
-    _restore_environment(folder, spec_from_dict(spec), repeated_flags)
-    inherited.print_warnings(spec)
+    runs.check_secrets(spec_from_dict(spec_json).secret_names)
+    _restore_environment(folder, spec_from_dict(spec_json), repeated_flags)
+    inherited.print_warnings(spec_json)
 
-    prepare_resume(folder, spec, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
+    # `fenced` names who has made sure that the earlier ranks are dead, if anybody has.
+    prepare_resume(folder, spec_json, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
     runs.move_to_slurm_job(folder)
     slurm_runs.begin(folder)
     write_backend(folder, backend)
-    atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
+    atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
 
     description = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")

@@ -79,6 +79,7 @@ def run(ctx: click.Context) -> int:
     options: dict[str, str] = {}
     try:
         pairs, program = torchrun_form.parse(ctx.args)
+        # `zrun train.py` also leads here, without the user having typed the word `run`.
         says_run = not ctx.meta.get("run is implied")
         form = choose_form(dict(pairs), program, env.snapshot(), says_run=says_run)
         # The PET_* variables of a whole command are meant for its own launcher.
@@ -105,12 +106,12 @@ def read_request(
     """Return the job for a parsed command line. Raises Wrong."""
     overrides = [value for name, value in pairs if name == "set"]
     # The Translation collects the job's fields. A whole command runs once, with the programs on the user's PATH.
-    command = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
-    command.follows_path = command.once_per_node
+    translation = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
+    translation.follows_path = translation.once_per_node
     if form is not Form.LAUNCHER:
-        return torchrun_form.read_command(options, overrides, program, command)
+        return torchrun_form.read_command(options, overrides, program, translation)
     # Only the settings are read, with any module in the command's place.
-    request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], command)
+    request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], translation)
     return replace(request, spec=in_front.with_command(request.spec, program, options.get("name")))
 
 
@@ -130,11 +131,12 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         return Exit.DONE
 
     runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
-    allowed = [value for name, value in pairs if name == "allow-changed"]
-    spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
+    allowed_changes = [value for name, value in pairs if name == "allow-changed"]
+    spec = msgspec.structs.replace(request.spec, allow_changed=allowed_changes)
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
 
+    # srun has started this command, so it is one of a step's tasks.
     if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
         spec = msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, is_task=True))
     command = Command(
@@ -149,14 +151,16 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         say=console.say,
     )
 
+    # The observer learns which run directory the launch has chosen.
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
-        code = torchrun_form.start(
+        job_code = torchrun_form.start(
             replace(request, spec=spec), in_front.leave_resume_to_launches(command), node, observer
         )
     # `node` is None for a single-node job. If such a job has done nothing but launch, its run is removed.
-    status = in_front.finish_host(observer.folder, code) if node is None else code
-    if form is Form.COMMAND and code == status == Exit.INTERRUPTED:
+    status = in_front.finish_host(observer.folder, job_code) if node is None else job_code
+    # Die of SIGINT as the command would have, so that a shell loop around it ends too.
+    if form is Form.COMMAND and job_code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()
     return status
 

@@ -105,11 +105,11 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     rank_filter = [rank for rank in options.pop("local-ranks-filter", "").split(",") if rank]
 
     try:
-        _, nodes = units.nodes(options.get("nnodes", "1"))
+        _, max_nodes = units.nodes(options.get("nnodes", "1"))
     except Wrong as wrong:
         raise Wrong(f"--nnodes: {wrong.message}", wrong.suggestion) from None
-    if nodes > 1:
-        meeting = rendezvous.parse(options, nodes, command.ignore)
+    if max_nodes > 1:
+        meeting = rendezvous.parse(options, max_nodes, command.ignore)
         options = {name: value for name, value in options.items() if name not in torchrun.RENDEZVOUS}
         command.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
         command.set("placement.gather", f"{meeting.last_call_s}s")
@@ -130,19 +130,20 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
     if "rank-prefix" not in options:
         options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}
+    # These two calls fill in `command`: first from torchrun's options, and then from the program's words.
     torchrun.apply_options(command, options, program, [])
     translate(command)
     spec = load_command(command, options.get("name") or name_for(command.run), overrides, on_this_machine=True)
 
-    own = {name: value for name, value in given.items() if name in _PASSED_ON}
-    values = torchrun_values.resolve(Torchrun(options=own), given, meeting, spec)
+    stored_options = {name: value for name, value in given.items() if name in _PASSED_ON}
+    torchrun_settings = torchrun_values.resolve(Torchrun(options=stored_options), given, meeting, spec)
     # The signals of `--signals-to-handle` must reach the script as they are. If they were preemption signals too, an
     # agent that gets one from the scheduler would send the script SIGTERM first.
     preempt = msgspec.structs.replace(
-        spec.preempt, signals=[name for name in spec.preempt.signals if name not in values.signals]
+        spec.preempt, signals=[name for name in spec.preempt.signals if name not in torchrun_settings.signals]
     )
-    spec = hide_secrets(msgspec.structs.replace(spec, torchrun=values, preempt=preempt), command.environment)
-    if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
+    spec = hide_secrets(msgspec.structs.replace(spec, torchrun=torchrun_settings, preempt=preempt), command.environment)
+    if spec.nodes_max != max_nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
 
     for notice in command.notices:
@@ -231,6 +232,7 @@ def _start_node(
     """Run one node of a job with several. The first node starts the coordinator, and any other joins it."""
     token = token_from_env()
     if not token:
+        # Without a token in the environment, the nodes must read it from a run directory that they share.
         refuse_isolated_pod(command.runs_dir, meeting.host)
     elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
@@ -245,6 +247,7 @@ def _start_node(
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(
         rendezvous.listen_address(meeting),
+        # Under Slurm, SIGTERM may mean `scancel`, which stops the job instead of preempting it.
         term_stops=slurm_job.from_env() is not None,
         port=meeting.port,
         node=node.name,
@@ -253,5 +256,6 @@ def _start_node(
     # torch's store needs the given port, so the coordinator listens on another one, to which nodes are referred.
     if spec.torchrun is not None and spec.torchrun.port:
         backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
+    # Under srun, `placement.wait` is short by default. The first join still gets the rendezvous's timeout.
     timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
     return launch_embedded(spec, command, replace(options, backend=backend, token=token, join_timeout_s=timeout_s))
