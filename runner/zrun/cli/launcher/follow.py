@@ -132,11 +132,14 @@ class Viewer:
     _supervisor: StartedSupervisor | None = None
     _client: "Client | None" = None
     _pending_request: stop_requests.Request | None = None
+    """A command for the coordinator with its options, such as `("stop", {"now": True})`."""
     _save_times: SaveTimes | None = None
     _has_script_saved: bool = False
     _interrupts: int = 0
+    """How often Ctrl-C has been pressed."""
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
+    """The state and the reason that were last dealt with, whether printed or held back."""
     _held_stage: _Stage | None = None
     """The stage that is not shown yet."""
     _doubt_since: float | None = None
@@ -193,14 +196,15 @@ class Viewer:
         parts = [self.heading] if self.heading else []
         if not isinstance(self._supervisor, GuestSupervisor):
             address = self._get_client().address
-            readers = f"{address} (`zrun dashboard {self.target.job}` logs you in)"
-            parts.append(f"dashboard: {self._get_client().page if sys.stderr.isatty() else readers}")
+            login_hint = f"{address} (`zrun dashboard {self.target.job}` logs you in)"
+            parts.append(f"dashboard: {self._get_client().page if sys.stderr.isatty() else login_hint}")
             parts += tunnel_advice(address)
         self._print_message("; ".join(parts))
 
     def _skip_past(self, past: StatusView) -> None:
         """Note as shown what happened before this command."""
         closed = [incident for incident in past["incidents"] if not incident["open"]]
+        # Both `_is_new_cause` and `tail_failed_ranks` remember what they have seen. Only that is wanted here.
         for incident in closed:
             self._is_new_cause(incident)
         if self._display.lines is not None:
@@ -253,11 +257,11 @@ class Viewer:
                 continue
             next_poll_at = now + (POLL_S if self.owner else 4 * POLL_S)
             self._send_request()
-            answer = self._poll_status(now)
-            if answer is None:
+            status_json = self._poll_status(now)
+            if status_json is None:
                 continue
 
-            status = decode_status(answer)
+            status = decode_status(status_json)
             self._save_times = stop_requests.read_save_times(status)
             if self.task is not None:
                 self.task.update(status)
@@ -272,7 +276,7 @@ class Viewer:
                 self._pending_request = ("preempt" if self.continued else "stop", {})
                 self.join_watch = None
             if status["state"] in FINAL:
-                return self._end(answer, signals)
+                return self._end(status_json, signals)
 
     def _look_for_stop(self, status: StatusView, now: float) -> None:
         """Under Slurm, pass on a `zrun stop` that came before the coordinator listened, or could not reach it."""
@@ -523,17 +527,18 @@ class Viewer:
                 return  # the pause was never announced
 
             cause = incident["headline"]
-            rest = without_cause(reason, cause)
-            is_waiting = _WAITING in rest
+            stage_text = without_cause(reason, cause)
+            # `stage_text` is the reason without the cause, such as "waiting for the workers".
+            is_waiting = _WAITING in stage_text
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if is_waiting else reason, age_s=now - began)
-                self._held_stage = _Stage(began, state, rest) if is_waiting else None
-            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest:
-                self._print_state(state, rest)  # what the job waits for is news, however short the delay
+                self._held_stage = _Stage(began, state, stage_text) if is_waiting else None
+            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == stage_text:
+                self._print_state(state, stage_text)  # what the job waits for is news, however short the delay
             elif is_waiting or state == previous_state == JobState.RECOVERING or _starts_again(status):
-                self._held_stage = _Stage(now, state, rest) if rest else None
-            elif rest or state != previous_state:
-                self._print_state(state, rest)
+                self._held_stage = _Stage(now, state, stage_text) if stage_text else None
+            elif stage_text or state != previous_state:
+                self._print_state(state, stage_text)
 
         if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
             self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
@@ -567,16 +572,17 @@ class Viewer:
 
     def _show_missed_recoveries(self, status: StatusView) -> None:
         """Print the cause of a restart, and its resume, if they came and went between two polls."""
-        previous = self._last_attempt
+        previous_attempt = self._last_attempt
         self._last_attempt = status["attempt"]
         for incident in status["incidents"]:
-            missed = previous is not None and previous <= incident["attempt"] < self._last_attempt
+            missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
             if missed and not incident["suspicion"] and self._is_new_cause(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
+            # A resolution reads like "attempt 2 resumed at step 40". Group 1 is the attempt.
             resume = _RESUME.match(incident["resolution"] or "")
             if resume and int(resume[1]) > self._last_resume:
                 self._last_resume = int(resume[1])
-                if previous is not None and not status["reason"].startswith(resume[0]):
+                if previous_attempt is not None and not status["reason"].startswith(resume[0]):
                     self._print_state(JobState.RUNNING, resume.string)
 
     # --- shutdown
@@ -608,6 +614,7 @@ class Viewer:
             if self.as_json:
                 console.put_json(verdict_json)
 
+        # The supervisor stays until the verdict has been read. SIGTERM tells it that it may exit now.
         if folder is not None and self.owner:
             if self._supervisor is not None and self._supervisor.poll() is None:
                 self._supervisor.terminate()
@@ -680,8 +687,8 @@ def collect_notices(status: StatusView) -> Iterator[str]:
             yield describe_lost_work(status["attempts"], [attempt])
 
     yield from (f"warning: {loss['text']}" for loss in status["bad_losses"])
-    lost = status["save_failures"]
-    yield from (f"the save of step {failed['step']} failed: {failed['error']}" for failed in lost)
+    save_failures = status["save_failures"]
+    yield from (f"the save of step {failed['step']} failed: {failed['error']}" for failed in save_failures)
     for attempt in status["attempts"]:
         for skipped in attempt["skipped"]:
             yield f"checkpoint skipped: {skipped['path']}: {skipped['reason']}"

@@ -117,6 +117,7 @@ def join(
     if job is None:
         return Exit.DONE
 
+    # Without --node-rank, nodes are told apart by their host names. Add the address to a name that is taken.
     if rendezvous.node_rank is None and _is_name_in_use(job, ranks.node):
         ranks = replace(ranks, node=f"{ranks.node}-{backend.find_local_address(rendezvous.host)}")
     while True:
@@ -162,6 +163,7 @@ def _serve(
     ):
         # Through these files, the agent gets this node's settings, and reports the job's exit code.
         command = NodeCommand(Path(private))
+        # The coordinator's address is published twice: for the agent, and for commands such as `zrun status`.
         folders = (RunFolder(Path(private)), folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
         command.write(spec, folder.root, patience_s)
@@ -299,6 +301,7 @@ def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:
 
 
 def _request_stop(job: _Job, number: int, *, again: bool) -> bool:
+    """Ask the coordinator to end the job, and return whether that worked. `again` means a repeated signal."""
     interrupt = number == signal.SIGINT
     request = ("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number)
     try:
@@ -326,6 +329,7 @@ def _wait_for_job(
             locked_out_at = None
         except _LockedOutError as error:
             answers.append(str(error))
+            # The token may not be visible on shared storage yet, so keep trying for a while.
             locked_out_at = locked_out_at or time.monotonic()
             if time.monotonic() >= min(deadline, locked_out_at + node_access.token_wait_s(runs_dir)):
                 with Client(error.address, "") as client:
@@ -401,11 +405,12 @@ def _candidate_tokens(name: str, host: str, port: int, runs_dir: Path) -> Iterat
 
 
 def _check_same_job(spec: JobSpec, job_file: str) -> None:
-    first = YAML(typ="base", pure=True).load(job_file)
+    """Raise UsageError unless this node's `spec` fits `job_file`, which is the first node's job as YAML."""
+    first_node_job = YAML(typ="base", pure=True).load(job_file)
     for setting, own_value, first_value in (
-        ("the job's name", spec.name, first["name"]),
-        ("--rdzv-id", spec.labels.get(ID_LABEL), first["labels"].get(ID_LABEL)),
-        ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first["nodes"]),
+        ("the job's name", spec.name, first_node_job["name"]),
+        ("--rdzv-id", spec.labels.get(ID_LABEL), first_node_job["labels"].get(ID_LABEL)),
+        ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first_node_job["nodes"]),
     ):
         if str(own_value) != str(first_value):
             hint = "it must be the same on all nodes; separate jobs need separate ports"

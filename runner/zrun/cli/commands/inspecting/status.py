@@ -32,9 +32,11 @@ _MEMORY_USES = {
     "standbys": "processes ready for a restart",
     "mirrors": "copies of other nodes' snapshots",
 }
+# The words for the classes of fault whose names do not speak for themselves.
 _FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch or sample", "disk": "full disk"}
 _FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault"}
 _NOT_FAILED: dict[str, str] = {FailureKind.ENDED_BY_US: "ended", FailureKind.EARLY: "exited early"}
+"""The word for a rank in the state "failed", if its kind of exit is no failure of its own."""
 _LONGEST = 280
 """Maximum length of a message line."""
 
@@ -82,6 +84,7 @@ def describe_status(view: StatusView) -> list[str]:
 
 
 def _shortened(texts: list[str]) -> list[str]:
+    """Cut each text to one line, with room for the two spaces by which `describe_status` indents it."""
     return [console.one_line(text, _LONGEST - 2) for text in texts]
 
 
@@ -171,8 +174,8 @@ def _newest_checkpoint(view: StatusView) -> list[str]:
         text = f"step {newest['step']} (on disk)"
 
     # Until the ranks have resumed, nobody reports the step of the snapshots.
-    held = any(node["held_memory"]["snapshots"] for node in view["nodes"])
-    if held and view["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
+    has_snapshots = any(node["held_memory"]["snapshots"] for node in view["nodes"])
+    if has_snapshots and view["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
         if not text:
             return ["no checkpoint on disk; the ranks will look for a snapshot in memory"]
         text += "; a snapshot in memory may be newer"
@@ -181,6 +184,7 @@ def _newest_checkpoint(view: StatusView) -> list[str]:
 
 def _format_counters(view: StatusView) -> list[str]:
     restarts = view["restarts"]
+    # `used` also counts the attempts that were asked for. Those are shown apart, as resumes.
     resumes = sum(attempt["began_because"] == "asked for" for attempt in view["attempts"])
     counts = {"restart": restarts["used"] - resumes, "resume": resumes}
     parts = [f"attempt {view['attempt']}"] if view["attempt"] else []
@@ -198,17 +202,18 @@ def _format_counters(view: StatusView) -> list[str]:
 
 def _usage(nodes: list[NodeStatus]) -> list[str]:
     """Give the highest use of each resource by any rank."""
-    of_nodes = [usage for node in nodes if (usage := node["usage"]) is not None]
-    ranks = [rank for usage in of_nodes for rank in usage["ranks"]]
+    node_usages = [usage for node in nodes if (usage := node["usage"]) is not None]
+    ranks = [rank for usage in node_usages for rank in usage["ranks"]]
     if not ranks:
         return []
 
     parts = [f"{console.size(max(rank['host_bytes'] for rank in ranks))} of host memory"]
     if on_gpu := max(rank["gpu_bytes"] or 0 for rank in ranks):
         parts.append(f"{console.size(on_gpu)} of GPU memory between steps")
+    # For a resource with a limit, show the rank or node that is closest to it.
     files = min(ranks, key=lambda rank: rank["open_files_limit"] - rank["open_files"])
     parts.append(f"{files['open_files']:,} of {files['open_files_limit']:,} open files")
-    shm = min(of_nodes, key=lambda usage: usage["shm_limit_bytes"] - usage["shm_bytes"])
+    shm = min(node_usages, key=lambda usage: usage["shm_limit_bytes"] - usage["shm_bytes"])
     in_shm = f"{console.size(shm['shm_bytes'])} of {console.size(shm['shm_limit_bytes'])}"
     return [f"a rank uses up to {', '.join(parts)}; /dev/shm holds {in_shm}"]
 
@@ -226,6 +231,7 @@ def _host_memory(nodes: list[NodeStatus]) -> list[str]:
         others = f", {console.size(sum(totals.values()))} on all nodes" if len(totals) > 1 else ""
         lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
 
+    # For each node, the uses of memory that zrun has dropped there, each with the reason.
     given_up = {node["node"]: node["held_memory"]["given_up"] for node in nodes}
     for use, text in _MEMORY_USES.items():
         if names := [name for name, reasons in given_up.items() if use in reasons]:
@@ -251,20 +257,20 @@ def _hardware(nodes: list[NodeStatus]) -> list[str]:
 
 def _ranks(view: StatusView) -> list[str]:
     """Format the table of ranks."""
-    ends = {end["rank"]: end["kind"] for end in last_attempt(view)["ends"]}
-    since = "before the end" if view["state"] in FINAL else "ago"
+    exit_kinds = {end["rank"]: end["kind"] for end in last_attempt(view)["ends"]}
+    age_suffix = "before the end" if view["state"] in FINAL else "ago"
 
     rows = [
         [
             str(rank["rank"]),
             node["node"],
-            _condition(rank, node, ends.get(rank["rank"], "")),
+            _condition(rank, node, exit_kinds.get(rank["rank"], "")),
             str(rank["pid"] or "-"),
             rank["phase"],
             str(rank["step"] or "-"),
             rank["batch"] or "-",
             *([format_waits(rank["time"])] if view["time"] else []),
-            f"{format_duration(rank['age_s'])} {since}",
+            f"{format_duration(rank['age_s'])} {age_suffix}",
             describe_wait(rank),
         ]
         for node in view["nodes"]

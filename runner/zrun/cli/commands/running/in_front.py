@@ -89,6 +89,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         become_subreaper()  # a launch may outlive its caller
         with SignalQueue({signal.SIGHUP, signal.SIGCHLD, *_ENDING_SIGNALS}) as signals:
             words = reveal_words(spec.run, env.snapshot())
+            # The injected variables make each Python process below the command load zrun's hooks.
             child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
             signals.protect_exit_code(folder.ended())
@@ -98,6 +99,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             processes.end_command(ending_signal)
             processes.close_launches(folder, end_code)
             remarks = []
+            # A bare launcher has nothing left to run after its launch, but a shell script may.
             has_rest = Path(spec.run[0]).name not in LAUNCHERS
             if has_rest and child.returncode != 0:  # with 0, it has run to its end and has left a launch behind
                 remarks.append("the rest of the command was not run")
@@ -124,6 +126,7 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
         variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *never_activated])
 
     program = Path(words[0])
+    # The command begins with an assignment, as in `A=1 torchrun train.py`.
     if "=" in words[0]:
         words = ["env", *words]
     elif program.is_file():
@@ -163,6 +166,7 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
                     # Signal 0 stands for none: Ctrl-C must not arrive twice.
                     return 0, 0 if number == signal.SIGINT and _is_in_foreground() else number
 
+        # This collects the command's orphans too, and so has to fill in what `child.poll()` would.
         for pid, status in reap():
             if pid == child.pid:
                 child.returncode = status
@@ -188,6 +192,7 @@ def leave_resume_to_launches(command: Command) -> Command:
     spec = command.spec
     # `resume` is an id for `--resume=JOB`, empty for a bare `--resume`, and None without the option.
     if command.resume:
+        # A launch's job is named after its command's job, with a suffix.
         name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
         is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
     elif command.resume is not None and spec.once_per_node:
