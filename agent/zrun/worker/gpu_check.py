@@ -26,7 +26,7 @@ import torch.distributed as dist
 
 STEPS: Final = 200
 _FAULT_STEPS: Final = (70, 140)
-_TIMED_TOGETHER: Final = 22
+_STEPS_PER_BLOCK: Final = 22
 """The steps per timed block. The blocks' median ignores the warm-up, but not what zrun does every few steps."""
 _HANG_CYCLES: Final = 300 * 10**9
 """Two to four minutes, so that the GPU comes back by itself if nothing ends the rank."""
@@ -67,8 +67,8 @@ class CheckTraining:
             loss.item()  # waits for the GPU, so that the time includes its work
             times.append(time.perf_counter())
 
-        block_boundaries = times[::_TIMED_TOGETHER]
-        step_times = [(end - begin) / _TIMED_TOGETHER for begin, end in pairwise(block_boundaries)]
+        block_boundaries = times[::_STEPS_PER_BLOCK]
+        step_times = [(end - begin) / _STEPS_PER_BLOCK for begin, end in pairwise(block_boundaries)]
         weights = torch.cat([parameter.detach().cpu().flatten() for parameter in self.model.parameters()])
         weight_bytes = bytearray(weights.nbytes)
         torch.frombuffer(weight_bytes, dtype=weights.dtype).copy_(weights)

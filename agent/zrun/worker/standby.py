@@ -35,7 +35,7 @@ with without_script_dir():
     from zrun.worker.startup.pace import Pacer, hears_within
     from zrun.worker.startup.preload import NotPreloadableError, Preload
 
-_ONE_LINE: Final = 4096
+_MAX_MESSAGE_BYTES: Final = 4096
 
 
 def main(arguments: list[str]) -> None:
@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> None:
     # Wait for the activation, which carries up to two descriptors (see `_activate`).
     descriptors: list[int] = []
     while not descriptors:  # a request to hurry has none
-        message, descriptors, _, _ = socket.recv_fds(shim_socket, _ONE_LINE, 2)
+        message, descriptors, _, _ = socket.recv_fds(shim_socket, _MAX_MESSAGE_BYTES, 2)
         if not message:
             return  # the shim has exited or no longer needs a standby
     shim_socket.close()

@@ -25,12 +25,12 @@ import torch.distributed as dist
 
 from zrun.core import env
 
-_CHILDREN: Final = 4
+_MAX_CHILDREN: Final = 4
 _TIMEOUT: Final = timedelta(hours=2)
 """The longest wait for a peer. It can be this long, because the watchdog detects a hang sooner."""
 _CONNECT_TIMEOUT: Final = timedelta(seconds=90)
 _LENGTH: Final = struct.Struct("<Q")
-_FRAME: Final = 512
+_FIRST_TRANSFER_BYTES: Final = 512
 """The size of a message's first transfer, which holds its length and usually all of it."""
 _UNUSED_TAG: Final = 0
 """Nothing is sent with this tag, so a receive on it always times out. `Tree.close` relies on that."""
@@ -52,7 +52,7 @@ class Channel(Protocol):
 
 def subtrees(ranks: range) -> list[range]:
     """Split a tree, whose root is its first rank, into the trees of that rank's children."""
-    size = max(1, -(-(len(ranks) - 1) // _CHILDREN))  # ranks per child, rounded up
+    size = max(1, -(-(len(ranks) - 1) // _MAX_CHILDREN))  # ranks per child, rounded up
     return [ranks[start : start + size] for start in range(1, len(ranks), size)]
 
 
@@ -211,15 +211,15 @@ class _TaggedChannel:
 
     def send(self, peer: int, message: bytes) -> None:
         data = bytearray(_LENGTH.pack(len(message))) + message
-        self._tree.transfer(peer, self.tag, data[:_FRAME].ljust(_FRAME), send=True)
-        if len(data) > _FRAME:
-            self._tree.transfer(peer, self.tag, data[_FRAME:], send=True)
+        self._tree.transfer(peer, self.tag, data[:_FIRST_TRANSFER_BYTES].ljust(_FIRST_TRANSFER_BYTES), send=True)
+        if len(data) > _FIRST_TRANSFER_BYTES:
+            self._tree.transfer(peer, self.tag, data[_FIRST_TRANSFER_BYTES:], send=True)
 
     def receive(self, peer: int) -> bytes:
-        data = bytearray(_FRAME)
+        data = bytearray(_FIRST_TRANSFER_BYTES)
         self._tree.transfer(peer, self.tag, data, send=False)
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
-        if rest := bytearray(max(0, end - _FRAME)):
+        if rest := bytearray(max(0, end - _FIRST_TRANSFER_BYTES)):
             self._tree.transfer(peer, self.tag, rest, send=False)
         return bytes(data[_LENGTH.size : end] + rest)
 

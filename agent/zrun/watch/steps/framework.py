@@ -28,7 +28,7 @@ class FrameworkSteps:
         self._training = training_of(rank)
         self._offset = 0
         """The job's step number minus the framework's."""
-        self._begun = 0
+        self._begun_step = 0
         """The step that has last begun, as the framework counts."""
         self.has_begun = False
         """Whether a framework has entered its loop in this process."""
@@ -45,7 +45,7 @@ class FrameworkSteps:
         if self._training.uses_session:
             return
         self._offset = max(0, self._training.step - done)
-        self._begun = 0
+        self._begun_step = 0
         job_done = done + self._offset
         job_total = total + self._offset if total else None
         if job_total and self._rank.heartbeat is not None:
@@ -60,15 +60,15 @@ class FrameworkSteps:
         self._training.before_update(None)
         if not self._is_source:
             return
-        if step == self._begun:
+        if step == self._begun_step:
             self._rank.progressed()  # shows the watchdog that the rank is alive, without counting a step
         else:
-            self._begun = step
+            self._begun_step = step
             self._training.begin_step(step + self._offset, began_at=time.monotonic())
 
     def on_batches_read(self, step: int) -> None:
         """Begin `step`, unless the read of its batches has just done that."""
-        if self._is_source and step == self._begun:
+        if self._is_source and step == self._begun_step:
             self._rank.progressed()
         else:
             self.on_step_begin(step)

@@ -65,7 +65,7 @@ class OptimizerSteps:
         self._rank = rank
         self._training = training_of(rank)
 
-        self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._checked_for_empty_step: weakref.WeakSet[Any] = weakref.WeakSet()
         """The optimizers whose first step has been checked for being empty."""
         self._in_empty_step = False
         """The running `optimizer.step()` only creates the optimizer's state."""
@@ -170,9 +170,9 @@ class OptimizerSteps:
         suspicion: a checkpoint has yet to be loaded, or all learning rates are 0. The rate alone proves nothing, since
         a warm-up starts at 0 too.
         """
-        if not self._is_source or optimizer in self._tried:
+        if not self._is_source or optimizer in self._checked_for_empty_step:
             return False
-        self._tried.add(optimizer)
+        self._checked_for_empty_step.add(optimizer)
 
         with contextlib.suppress(Exception):  # an unusual optimizer or tensor
             if is_capturing():

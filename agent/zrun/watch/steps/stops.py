@@ -47,7 +47,7 @@ class StopHandler:
     def __init__(self, rank: RankContext, clock: Callable[[], float] = time.time) -> None:
         self._rank = rank
         self._clock = clock
-        self._obeyed = 0
+        self._handled_sequence = 0
         """The sequence number of the last request that this rank has served or given up on."""
         self._delay_limit: float | None = None
 
@@ -89,15 +89,15 @@ class StopHandler:
         request = self._rank.stop_request()
         give_up_at = 0.0
         # The loop also ends when the agent withdraws the request, or moves it to a later step.
-        while request is not None and request.step == step and request.sequence != self._obeyed:
+        while request is not None and request.step == step and request.sequence != self._handled_sequence:
             if request.confirmed:
-                self._obeyed = request.sequence
+                self._handled_sequence = request.sequence
                 return request.kind
 
             self._acknowledge(request)
             give_up_at = give_up_at or (request.deadline or self._clock() + _UNTIMED_S)
             if self._clock() >= give_up_at:
-                self._obeyed = request.sequence
+                self._handled_sequence = request.sequence
                 self._rank.warn(f"the stop at step {step} was not confirmed in time; training continues")
                 break
             time.sleep(_POLL_S)

@@ -94,7 +94,7 @@ class Training:
 
         self._request = StopKind.NONE
         """What the ranks have agreed to do, until the savers have done it."""
-        self._asked_until = 0
+        self._looked_up_step = 0
         """The last step for which a request was looked up."""
         self._ended_step = 0
         """The last step for which `end_step` has run."""
@@ -135,7 +135,7 @@ class Training:
     def add_saver(self, saver: Saver, *, first: bool = False) -> None:
         """Let `saver` act at the end of each step, until `remove_saver`. Call it on every rank."""
         if not self.savers:
-            self._asked_until = self.step
+            self._looked_up_step = self.step
         self.savers.insert(0 if first else len(self.savers), saver)
         self.protection.is_due = True
         self.rank.raise_flag(Flag.STOPS_AT_STEP)
@@ -155,7 +155,7 @@ class Training:
     def continue_after(self, step: int) -> None:
         """Count the steps up to `step` as done, because a checkpoint has them."""
         self.step = step
-        self._asked_until = step
+        self._looked_up_step = step
         self._ended_step = step
 
     def begin(self, source: StepSource, done: int) -> None:
@@ -323,8 +323,8 @@ class Training:
         if not self.savers or self.has_stopped:
             return StopKind.NONE
         # With several optimizers, one batch takes several steps, and a request may name any of them.
-        first = self._asked_until + 1
-        self._asked_until = self.step
+        first = self._looked_up_step + 1
+        self._looked_up_step = self.step
         request = self.stops.on_steps_end(first, self.step)
         if request is StopKind.SAVE:
             for saver in tuple(self.savers):

@@ -55,22 +55,22 @@ class IdleTimer:
         self._device = device
         self._credit_s = _MAX_CREDIT_S
         """Each read adds its duration, less `_WORTH_TIMING_S`. Reads are timed while some credit is left."""
-        self._begun: Any = None
+        self._start_event: Any = None
         """The event before the current read, if that read is timed."""
         self._pending: list[tuple[Part, Any, Any, float]] = []
         """The reads that `settle` has yet to charge: (part, start event, end event, seconds on the host)."""
-        self._spare: list[Any] = []
+        self._spare_events: list[Any] = []
         """CUDA events that can be used again."""
 
     def begin(self, part: Part) -> None:
-        self._begun = None
+        self._start_event = None
         worthwhile = self._credit_s > 0 or part is Part.WORKERS
         if worthwhile and len(self._pending) < _MAX_PENDING:
-            self._begun = self._on_device(self._record)
+            self._start_event = self._on_device(self._record)
 
     def end(self, part: Part, host_s: float) -> None:
         self._credit_s = min(_MAX_CREDIT_S, max(0.0, self._credit_s + host_s - _WORTH_TIMING_S))
-        is_timed = self._begun is not None and self._on_device(lambda: self._finish(part, host_s))
+        is_timed = self._start_event is not None and self._on_device(lambda: self._finish(part, host_s))
         if not is_timed:
             self._keeper.add(Part.UNKNOWN, host_s)
 
@@ -92,7 +92,7 @@ class IdleTimer:
             return None  # the script's next device call raises it
 
     def _record(self) -> Any:
-        event = self._spare.pop() if self._spare else torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event = self._spare_events.pop() if self._spare_events else torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         event.record()
         return event
 
@@ -101,10 +101,10 @@ class IdleTimer:
 
         Always returns True, which lets `end` tell this from the None of `_on_device`.
         """
-        if self._begun.query():
-            self._pending.append((part, self._begun, self._record(), host_s))
+        if self._start_event.query():
+            self._pending.append((part, self._start_event, self._record(), host_s))
         else:
-            self._spare.append(self._begun)
+            self._spare_events.append(self._start_event)
         return True
 
     def _read_events(self) -> None:
@@ -112,4 +112,4 @@ class IdleTimer:
         while self._pending and self._pending[0][2].query():
             part, begun, ended, host_s = self._pending.pop(0)
             self._keeper.add(part, min(host_s, begun.elapsed_time(ended) / 1e3))
-            self._spare += (begun, ended)
+            self._spare_events += (begun, ended)

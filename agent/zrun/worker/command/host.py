@@ -71,7 +71,7 @@ class Host:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._folder: CommandFolder | None = None
-        self._told: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
+        self._description: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
         """The agent's description of the command. It is empty, or has these keys:
 
             context      the settings that the launches inherit
@@ -94,13 +94,13 @@ class Host:
     def prepare(self, arguments: list[str]) -> None:
         """Give the script the environment that it should see, and begin to watch for launchers."""
         with Guard("the take-over of launches", self._rank.warn):
-            if self._told:
+            if self._description:
                 self._open_folder()
             launchers.before_launch.append(self._refuse_per_rank)
             launchers.watch(str(Path.cwd()), arguments)
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
                 hooks.listen(self._starts_process)
-                if self._told.get("is_program"):
+                if self._description.get("is_program"):
                     hooks.around("execve", self._execute)
                     hooks.around("execv", lambda _, path, argv: os.execve(path, argv, env.snapshot()))  # noqa: S606
 
@@ -109,7 +109,7 @@ class Host:
         rank = self._rank
         nodes = self._nodes()
         context = replace(
-            CommandContext.from_json(self._told["context"]),
+            CommandContext.from_json(self._description["context"]),
             is_spare_copy=env.get("LOCAL_RANK", "0") != "0",
             nodes=nodes,
             host_pid=os.getpid(),
@@ -121,10 +121,10 @@ class Host:
         with suppress(OSError):  # only an earlier attempt can have left the file
             Path(env.get(env.RUN_DIR), OUTCOME_FILE).unlink()
         self._folder = rank.command = folder
-        rank.passes_status = self._told["is_typed"]
+        rank.passes_status = self._description["is_typed"]
         env.put(env.COMMAND_DIR, str(folder.path))
 
-        if (user_variables := self._told.get("variables")) is not None:
+        if (user_variables := self._description.get("variables")) is not None:
             for name in env.FROM_LAUNCHER:
                 env.drop(name)
             _put_all(user_variables | (_node_variables(nodes) if nodes else {}))
@@ -132,7 +132,7 @@ class Host:
                 launchers.own_ranks.append(OwnRanks(rank))
                 when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
 
-        if self._told["is_program"]:
+        if self._description["is_program"]:
             # These variables make each Python process below the command load zrun's hooks.
             _put_all(injection.variables(folder, env.snapshot()))
             self._escapes = processes.Escapes(rank.warn, context.fields["secrets"])
@@ -143,7 +143,7 @@ class Host:
         if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
             return None
         # A job with torchrun's variables has its store on that port. The kernel gives out every other one in turn.
-        port = int(env.get("MASTER_PORT")) + (2 if self._told.get("variables") is None else 0)
+        port = int(env.get("MASTER_PORT")) + (2 if self._description.get("variables") is None else 0)
         return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
 
     # Hooks
@@ -166,7 +166,7 @@ class Host:
 
     def _refuse_per_rank(self) -> None:
         """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
-        if self._folder is None and not self._told and not self._trains_itself():
+        if self._folder is None and not self._description and not self._trains_itself():
             raise own_group.LauncherPerRankError
 
     def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -193,11 +193,11 @@ class Host:
             self._refuse_per_rank()
             self._awaits_launch = folder is not None
             self._inject(variables)
-        elif folder is not None and self._told.get("variables") is not None and _is_dispatch(words):
+        elif folder is not None and self._description.get("variables") is not None and _is_dispatch(words):
             self._awaits_launch = True
             with suppress(OSError):
                 folder.expect_dispatch(words[1:])
-        elif env.get(env.INVITATION) and not self._told.get("is_program") and words and _is_python(words[0]):
+        elif env.get(env.INVITATION) and not self._description.get("is_program") and words and _is_python(words[0]):
             self._inject(variables)  # it may join a process group
 
     def _inject(self, variables: Any) -> None:
@@ -219,7 +219,7 @@ class Host:
             return original(path, argv, {**env, **self._rank_variables})  # the next bootstrap hides them again
 
         stand_in.flush_streams()
-        unseeded = {name: value for name, value in env.items() if name not in self._told["seeding"]}
+        unseeded = {name: value for name, value in env.items() if name not in self._description["seeding"]}
         return self._hold(self._folder, subprocess.Popen(argv, executable=path, env=unseeded, close_fds=False))
 
     def _hold(self, folder: CommandFolder, child: "subprocess.Popen[bytes]") -> NoReturn:
@@ -246,7 +246,8 @@ class Host:
             rank.raise_flag(Flag.UNWATCHED)
         # After a SIGTERM, the verdict advises the same command, which would start over.
         is_interrupted = any(number != signal.SIGTERM for number in received)
-        if self._told["variables"] is not None and not (folder.has_launched() or is_interrupted or has_spawned_group()):
+        runs_once_per_node = self._description["variables"] is not None
+        if runs_once_per_node and not (folder.has_launched() or is_interrupted or has_spawned_group()):
             rank.warn(processes.NO_LAUNCH)
 
         status = child.returncode or 0
@@ -355,13 +356,13 @@ class Host:
             if self._status and not end_status and folder.notes("trained") and not folder.context().is_job_file:
                 self._rank.say(processes.KEEP_FINISHED)
             if end_status:
-                self._await_order()
+                self._await_end_request()
                 raise EndedByAgent from None
         if end_status == 0:
             self._rank.raise_flag(Flag.REPLACED)
             raise SystemExit(0) from None
 
-    def _await_order(self) -> None:
+    def _await_end_request(self) -> None:
         """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""
         deadline = time.monotonic() + _AGENT_ANSWERS_S
         if not self._is_told_to_end():

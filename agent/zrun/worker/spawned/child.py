@@ -47,7 +47,7 @@ _FEATURES: Final = (
     "torch-save",
     "safetensors-files",
 )
-_REPORTED: Final = {
+_REPORTED_BEFORE_JOINING: Final = {
     RankEventKind.WARNING,
     RankEventKind.RESUME_RISK,
     RankEventKind.SCRIPT_SAVED,
@@ -93,7 +93,7 @@ class WorkerContext(RankContext):
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
         if self.has_joined:
             fields["sender"] = os.getpid()
-        if self.has_joined or kind in _REPORTED:
+        if self.has_joined or kind in _REPORTED_BEFORE_JOINING:
             super().note(kind, **fields)
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:

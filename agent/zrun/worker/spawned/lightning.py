@@ -25,7 +25,7 @@ from zrun.watch.steps.framework import framework_steps_of
 from zrun.worker import reexec
 from zrun.worker.spawned import admission
 
-_OF_THE_COMMAND: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION)
+_COMMAND_VARIABLES: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION)
 """The variables that the added ranks must not inherit, because only rank 0 is the user's command."""
 _EXIT_WAIT_S: Final = 5.0
 _POLL_S: Final = 0.02
@@ -36,7 +36,7 @@ class OwnRanks:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._home = reexec.home_on_path()
+        self._zrun_path = reexec.home_on_path()
         self._pids: list[int] = []
         self.exits_with_status = False
         """The script is exiting on purpose with a status other than 0. Host (command/host.py) sets this."""
@@ -91,11 +91,11 @@ class OwnRanks:
         """Stand in for the launcher's Popen."""
         # The new rank loads zrun through its command, so remove the variables that would inject zrun's hooks.
         launcher_env = injection.without(options.pop("env"))
-        variables = {name: value for name, value in launcher_env.items() if name not in _OF_THE_COMMAND}
+        variables = {name: value for name, value in launcher_env.items() if name not in _COMMAND_VARIABLES}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
         process = subprocess.Popen(
             [command[0], "-m", "zrun.worker", *command[1:]],
-            env=reexec.add_zrun_to_path(variables, self._home),
+            env=reexec.add_zrun_to_path(variables, self._zrun_path),
             start_new_session=True,
             **options,
         )

@@ -40,7 +40,7 @@ _ADMISSION_S: Final = 10.0
 """The training goes on after this long, even if the agent has not answered."""
 _ONLY_FOR_THE_SCRIPT: Final = ("exec", "invitation", "workers", "spawned-workers", "launcher-variables", "boot-phase")
 # The features of the hook table that a new rank installs.
-_WATCHING: Final = [
+_RANK_FEATURES: Final = [
     name
     for name, feature in FEATURES.items()
     if feature.layer is Layer.WATCH
@@ -156,7 +156,7 @@ class Membership:
         if admission.wait(_ADMISSION_S):
             _connect_output(rank, folder, streams)
         rank.batch_record = RecordWriter(folder, number)
-        child.install(rank, start, _WATCHING)
+        child.install(rank, start, _RANK_FEATURES)
         self._stop_watching = monitoring.start_in_worker(rank, folder)
         self._lock = _follow_saves()
 

@@ -37,7 +37,7 @@ FILE: Final = "imports-{}.json"
 _WRITE_EVERY_S: Final = 10.0
 """How often the watcher thread writes a record that has grown, so that a script without steps gets one too."""
 _SECRET: Final = re.compile(r"TOKEN(?!IZ)|KEY|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
-_LOGIN: Final = re.compile(r"://[^/]*@")
+_URL_WITH_LOGIN: Final = re.compile(r"://[^/]*@")
 
 Variables = dict[str, str | None]
 """Changes to the environment. None means removed."""
@@ -149,7 +149,7 @@ class ImportRecorder:
         self._imports: list[tuple[Import, list[str]]] = []
         """Each outermost import, with the modules that it imported in turn."""
         self._zrun_modules: list[str] = []
-        self._written = 0
+        self._written_count = 0
         self._written_at = time.monotonic()
         self._done = False
         self._writing = threading.Lock()
@@ -184,8 +184,8 @@ class ImportRecorder:
         try:
             self._done = at_boundary and heartbeat.completed() > 0
             due = at_boundary or time.monotonic() > self._written_at + _WRITE_EVERY_S
-            if self._done or (due and len(self._imports) > self._written):
-                self._written = len(self._imports)
+            if self._done or (due and len(self._imports) > self._written_count):
+                self._written_count = len(self._imports)
                 self._written_at = time.monotonic()
                 with contextlib.suppress(OSError):  # a full disk: standbys then preload less
                     self._write()
@@ -225,5 +225,5 @@ def without_secrets(variables: Variables) -> Variables:
     return {
         name: value
         for name, value in variables.items()
-        if not (_SECRET.search(name) or _LOGIN.search(value or "") or declared.finds(value or ""))
+        if not (_SECRET.search(name) or _URL_WITH_LOGIN.search(value or "") or declared.finds(value or ""))
     }

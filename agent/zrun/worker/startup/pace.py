@@ -37,9 +37,9 @@ class Pace:
     """
 
     def __init__(self, standbys: int, cpus: int, now: float) -> None:
-        self._needed = min(standbys, cpus)
+        self._needed_cpus = min(standbys, cpus)
         """The number of CPUs that the node's standbys use when they all run."""
-        self._share = SHARE * self._needed / standbys
+        self._share = SHARE * self._needed_cpus / standbys
         """This standby's part of SHARE. Standbys that outnumber the CPUs divide it."""
         self._paid_until = now
         """The time at which the work so far is paid for. The standby pauses until then."""
@@ -57,7 +57,7 @@ class Pace:
 
     def slept(self, seconds: float, idle_s: float) -> None:
         """Shorten the pause for the idle time during a sleep. `idle_s` is summed over the standby's CPUs."""
-        idle_fraction = min(1.0, idle_s / self._needed / seconds)
+        idle_fraction = min(1.0, idle_s / self._needed_cpus / seconds)
         # The ratio is that of usable idle time to busy time. The divisor's floor keeps it finite on an idle node.
         self._paid_until -= seconds * max(0.0, idle_fraction - _GAPS) / max(_GAPS, 1 - idle_fraction) / SHARE
 
@@ -72,7 +72,7 @@ class Pacer:
         self._line = line
         self._cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         self._pace = Pace(int(env.get("LOCAL_WORLD_SIZE") or 1), len(self._cpus), time.monotonic())
-        self._withheld = max(0.0, len(self._cpus) - cpu_quota())
+        self._withheld_cpus = max(0.0, len(self._cpus) - cpu_quota())
         """The CPUs that may look idle, but that a quota keeps from the job."""
         self._before = 0.0, 0.0
         """The result of `_read_times` at the end of the last pause."""
@@ -88,7 +88,7 @@ class Pacer:
                 while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
                     idle_before_s = self._read_idle_s()
                     self._hurried = hears_within(self._line, seconds)
-                    self._pace.slept(seconds, self._read_idle_s() - idle_before_s - self._withheld * seconds)
+                    self._pace.slept(seconds, self._read_idle_s() - idle_before_s - self._withheld_cpus * seconds)
                 self._before = _read_times()
 
     def _read_idle_s(self) -> float:

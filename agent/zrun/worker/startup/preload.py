@@ -75,13 +75,13 @@ class Preload:
     def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
         self._record = record
         self._lookups = _Lookups(pause)
-        self._before = set(sys.modules)
+        self._initial_modules = set(sys.modules)
         self._first: Import | None = None
         """The first import that was repeated, if any. The script must reach it in the recorded state."""
         self._hidden: dict[str, ModuleType] = {}
-        self._path: list[tuple[int, str]] = []
+        self._added_paths: list[tuple[int, str]] = []
         """The entries that the imports added to sys.path, with their positions."""
-        self._finders: list[tuple[int, Any]] = []
+        self._added_finders: list[tuple[int, Any]] = []
         """The finders that the imports added to sys.meta_path, with their positions."""
         self._variables: Variables = {}
         """What the imports changed in the environment."""
@@ -136,8 +136,10 @@ class Preload:
                 if not name.startswith("zrun.integrations"):  # these would import their frameworks
                     self._import(name)
 
-        self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
-        self._finders = [(index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders]
+        self._added_paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
+        self._added_finders = [
+            (index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders
+        ]
 
     def _import(self, name: str, own: Collection[str] = ()) -> None:
         """Import a module, and note the variables that it reads and sets. It must not import the user's, `own`."""
@@ -165,11 +167,11 @@ class Preload:
         if (first := self._first) is None:
             return False
 
-        names = [name for name in sys.modules if name not in self._before and not is_standard(name)]
+        names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
         self._hidden = {name: sys.modules.pop(name) for name in names}
         # Also take out what the imports have added to these two lists. `exec_module` puts it back.
         lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
-        for entries, added in zip(lists, (self._path, self._finders), strict=True):
+        for entries, added in zip(lists, (self._added_paths, self._added_finders), strict=True):
             entries[:] = [entry for entry in entries if all(entry is not addition for _, addition in added)]
         state = ProcessState(own_modules.script_dir())
 
@@ -229,9 +231,9 @@ class Preload:
             return  # another thread was faster
 
         sys.modules.update(hidden)
-        for index, entry in self._path:
+        for index, entry in self._added_paths:
             sys.path.insert(index, entry)
-        for index, finder in self._finders:
+        for index, finder in self._added_finders:
             # A finder that was first becomes first again, and any other goes last.
             sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
         _set_variables(self._variables)

@@ -32,7 +32,7 @@ from zrun.doctor.result import CheckResult, Severity
 if TYPE_CHECKING:
     from zrun.spec.job import JobSpec
 
-_SIGNS: Final = {
+_LABELS_AND_COLORS: Final = {
     Severity.OK: ("ok", "green"),
     Severity.NOTE: ("note", "cyan"),
     Severity.WARNING: ("warning", "yellow"),
@@ -252,7 +252,7 @@ def _show(checks: list[CheckResult]) -> None:
         if check.node != previous_node and (check.node or previous_node is not None):
             console.put(f"\n{check.node}" if previous_node is not None else check.node)
         previous_node = check.node
-        word, style = _SIGNS[check.weight]
+        word, style = _LABELS_AND_COLORS[check.weight]
         console.put(f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.clean(check.text)}")
         if check.way_out:
             console.put(f"{'':>8}  -> {check.way_out}")

@@ -16,7 +16,7 @@ from zrun.core.errors import Exit, NotFoundError, ZrunError
 from zrun.core.strings.formatting import format_timestamp
 from zrun.formats.metrics.records import Record, Value, list_files, read_records, to_number
 
-_FIXED: Final = ("time", "attempt", "rank", "step")
+_FIXED_COLUMNS: Final = ("time", "attempt", "rank", "step")
 _MOST_LISTED: Final = 20
 
 
@@ -79,7 +79,7 @@ def _fixed_fields(record: Record) -> list[Any]:
 
 def _write_json_lines(records: Iterator[Record]) -> None:
     for record in records:
-        print(json.dumps({**dict(zip(_FIXED, _fixed_fields(record), strict=True)), "values": record.values}))
+        print(json.dumps({**dict(zip(_FIXED_COLUMNS, _fixed_fields(record), strict=True)), "values": record.values}))
     sys.stdout.flush()
 
 
@@ -90,17 +90,17 @@ def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
     record that has it.
     """
     names = dict.fromkeys(name for record in select() for name in record.values)
-    used_titles = {*_FIXED, *names}
+    used_titles = {*_FIXED_COLUMNS, *names}
     head = []
     for name in names:
         title = name
         # A metric may have the name of a fixed column, such as `step`.
-        while name in _FIXED and title in used_titles:
+        while name in _FIXED_COLUMNS and title in used_titles:
             title += "_"
         head.append(_text_cell(title))
 
     writer = csv.writer(sys.stdout, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
-    writer.writerow([*_FIXED, *head])
+    writer.writerow([*_FIXED_COLUMNS, *head])
     for record in select():
         if not record.values.keys() <= names.keys():
             break

@@ -27,13 +27,13 @@ from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.env_file import read_env_files
 from zrun.spec.syntax.problem import Wrong
 
-_OWN: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
+_DRILL_OPTIONS: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
 _OF_A_RESUME: Final = ("step", "skip-batches")
 """The parser leaves out these options of `zrun`, which only a resume takes."""
 _PARSER: Final = replace(
     torchrun_form.PARSER,
     launcher="zrun drill",
-    names=sorted({*torchrun_form.PARSER.names, *_OWN}.difference(_OF_A_RESUME)),
+    names=sorted({*torchrun_form.PARSER.names, *_DRILL_OPTIONS}.difference(_OF_A_RESUME)),
     flags=(*torchrun_form.PARSER.flags, "json"),
     short={**torchrun_form.PARSER.short, "-e": "env"},
 )
@@ -61,8 +61,8 @@ def split(words: list[str]) -> Words | None:
         raise UsageError(wrong.message, wrong.suggestion) from None
     if not program or _is_job_file(Path(program[0])):
         return None
-    own = [_to_word(name, value) for name, value in pairs if name in _OWN]
-    return Words(own, [(name, value) for name, value in pairs if name not in _OWN], program)
+    own = [_to_word(name, value) for name, value in pairs if name in _DRILL_OPTIONS]
+    return Words(own, [(name, value) for name, value in pairs if name not in _DRILL_OPTIONS], program)
 
 
 def _is_job_file(path: Path) -> bool:

@@ -32,7 +32,7 @@ from zrun.spec.load import load_job
 from zrun.spec.plan import PLAN, option, read_options
 from zrun.spec.syntax.problem import Problems
 
-_EVERY_S: Final = 0.3
+_POLL_S: Final = 0.3
 _MAX_DURATION_S: Final = 900.0
 
 
@@ -90,7 +90,7 @@ def _wait_for_measurements(client: Client, job: str) -> Mapping[str, Any]:
             console.say(f"zrun: {job} is pending: {shown_reason}")
         if state in FINAL:
             break
-        time.sleep(_EVERY_S)
+        time.sleep(_POLL_S)
 
     # The benchmark reports its results as a metric of its job.
     links = status["metrics"].get("links")
