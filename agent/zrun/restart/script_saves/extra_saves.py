@@ -22,7 +22,7 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import deletion
-from zrun.formats.checkpoint.deletion import DecisionPoint, SavedState, Successor
+from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import partial_saves
@@ -103,7 +103,7 @@ class ExtraSaves:
 
     def find_reason_to_keep(self, path: str | Path) -> str:
         """Return why a new save must not take the place of `path`, or "" if it may."""
-        return deletion.find_reason_to_keep(SavedState(changes=self._describe_changes(path)), DecisionPoint.REWRITTEN)
+        return deletion.find_reason_to_keep(SavedState(changes=self._describe_changes(path)), Occasion.REWRITTEN)
 
     def _describe_changes(self, path: str | Path) -> str:
         """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
