@@ -20,8 +20,10 @@ from zrun.spec.load import load_job
 LIMIT_S: Final = 300
 """The time limit of each run. One takes about 20 s, and the one with faults a minute."""
 _STOP_S: Final = 15.0
+"""How long a process gets to exit after a signal."""
 _ZRUN: Final = tuple(own_command("zrun.cli.main"))
 _STAGE_LINE: Final = "zrun-check "
+"""The start of the progress lines that node_check.py prints, which explain no failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +32,11 @@ class Outcome:
 
     error: str = ""
     ranks: Sequence[Mapping[str, Any]] = ()
+    """What each rank has observed, from its `rank-N.json`."""
     pinning: Mapping[str, Any] = field(default_factory=dict)
+    """The result of the attempt to pin host memory. Only the mode `pin` has one."""
     verdict: Mapping[str, Any] = field(default_factory=dict)
+    """The job's final report. Only a run under zrun has one."""
 
 
 class GpuRuns:
@@ -67,9 +72,10 @@ class GpuRuns:
         self.spec = load_job(self._file, overrides=overrides)
         self._python = self.spec.python or default_python()
 
+        # Leave out the variables of an enclosing launcher or cluster, so that each run is a local job of its own.
         inherited = env.without_launchers(env.snapshot())[0]
         inherited.pop(env.COORDINATOR, None)
-        # A state directory of their own keeps the runs out of `zrun ls`.
+        # A state directory of their own keeps the runs out of `zrun ls`. The cuBLAS setting makes them reproducible.
         own_variables = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
         self.variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own_variables
         self._count = 0
@@ -85,9 +91,11 @@ class GpuRuns:
         place = self._new_place("node-check")
         port = str(free_port())
         command = [self._python, str(self._node_check), "127.0.0.1", port]
+        # The remaining arguments are the rank, the world size, the GPU's index and the time limit.
         return Outcome(self._run(place, [[*command, *map(str, (gpu, gpus, gpu, LIMIT_S))] for gpu in range(gpus)]))
 
     def under_torchrun(self, ranks: int) -> Outcome:
+        """Train the same script without zrun, as the reference for the other runs."""
         place = self._new_place("torchrun")
         launcher = [self._python, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
         command = [*launcher, f"--master-port={free_port()}", self._script, "plain", str(place)]
@@ -148,7 +156,10 @@ class GpuRuns:
 
 
 def _wait(processes: Sequence["subprocess.Popen[bytes]"]) -> int | None:
-    """Return the index of the first process that fails, because the others would wait for it. Raises TimeoutError."""
+    """Return None once all processes have succeeded, or the index of the first that fails. Raises TimeoutError.
+
+    A failure ends the wait at once, because the other processes would wait for the failed one.
+    """
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:
         codes = [process.poll() for process in processes]
@@ -159,9 +170,9 @@ def _wait(processes: Sequence["subprocess.Popen[bytes]"]) -> int | None:
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:
-    """Both launchers end their ranks on SIGINT. zrun first tries to save, which a second one cuts short."""
-    for number, wait_s in ((signal.SIGINT, 1.0), (signal.SIGINT, _STOP_S), (signal.SIGKILL, _STOP_S)):
-        process.send_signal(number)
+    """End a process. torchrun and zrun stop their ranks on SIGINT, and a second SIGINT skips zrun's save."""
+    for signal_number, wait_s in ((signal.SIGINT, 1.0), (signal.SIGINT, _STOP_S), (signal.SIGKILL, _STOP_S)):
+        process.send_signal(signal_number)
         with suppress(subprocess.TimeoutExpired):
             process.wait(wait_s)
             return
@@ -180,6 +191,7 @@ def _last_error(log: Path, code: int) -> str:
 
 
 def _collect(place: Path, ranks: int, error: str) -> Outcome:
+    """Read a run's result files. For a failed job, the verdict's reason replaces the `error` from the log."""
     rank_results = [_read(place / f"rank-{rank}.json") for rank in range(ranks)]
     verdict: dict[str, Any] = next(filter(None, map(_read, place.glob("runs/*/verdict.json"))), {})
     if error and verdict.get("state") == "FAILED":

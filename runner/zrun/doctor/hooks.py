@@ -1,4 +1,8 @@
-"""Describes the hook table for `zrun doctor`. Run it as a module to print the manual's reference page."""
+"""Describes the hook table for `zrun doctor`. Run it as a module to print the manual's reference page.
+
+A *hook* is a place where zrun changes or observes a library, and a *feature* is a group of hooks with one purpose.
+`disabled` is always the job's `disable_hooks`. A feature's `without` says what the job loses when the feature is off.
+"""
 
 from collections.abc import Collection, Iterator
 from typing import Any, Final
@@ -67,6 +71,7 @@ def to_json(disabled: Collection[str]) -> list[dict[str, Any]]:
             "layer": feature.layer.value,
             "modules": list(feature.modules),
             "enabled": (enabled := not is_disabled(feature, disabled)),
+            # A feature without an installer is installed only when the job uses it.
             "on_request": feature.installer is None,
             "needs": list(feature.needs),
             "without": feature.without,
@@ -91,14 +96,14 @@ def _by_library() -> Iterator[tuple[str, list[Feature]]]:
 
 
 def summary(disabled: Collection[str]) -> Iterator[str]:
-    """One line per library."""
+    """Yield one line for each library, with the names of its features."""
     for library, features in _by_library():
         names = (f"{feature.name} (off)" if is_disabled(feature, disabled) else feature.name for feature in features)
         yield f"{library}: {', '.join(names)}"
 
 
 def listing(disabled: Collection[str]) -> Iterator[str]:
-    """Each feature with its description, and one line per hook."""
+    """Yield each feature's name and description, followed by one line for each of its hooks."""
     for feature in to_json(disabled):
         yield f"{feature['feature']}{'' if feature['enabled'] else ' (off)'}"
         yield f"  {_describe(FEATURES[feature['feature']])}"
@@ -119,7 +124,7 @@ def page() -> str:
 
 
 def _switches() -> Iterator[str]:
-    """Say once what the broad switches do, so that no row has to."""
+    """Yield a list item for each option that affects many features, so that the tables need not repeat it."""
     features = FEATURES.values()
     groups = {
         "`--observe` turns off": [feature.name for feature in features if feature.intervenes],

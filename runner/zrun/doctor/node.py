@@ -1,7 +1,10 @@
 """Turns the diagnostics collected on one node into results, without I/O.
 
-The node's `facts` have one entry for each subject in _CHECKS. A check gets its own entry as `fact`, and all of them
-too. It yields *judgements*: a severity, a text, and a hint at the remedy.
+The node's `facts` have one entry for each subject in _CHECKS, such as `"shm": {"bytes": ..., "free_bytes": ...}`. An
+entry that could not be collected has the key `problem`.
+
+Each check takes its own entry as `fact`, and then all entries as `facts`. It yields *judgements*: a severity, a text,
+and a hint at the remedy.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -20,8 +23,10 @@ LITTLE_SHM: Final = _GIB
 FEW_FILES: Final = 4096
 LITTLE_DISK: Final = _GIB
 SLOW_DISK: Final = 100e6
+"""In bytes written per second."""
 SLOW_SYNC_S: Final = 0.05
 _UNLIMITED: Final = (-1, (1 << 64) - 1)
+"""RLIM_INFINITY, as a signed and as an unsigned number."""
 _CUDA_NEEDED: Final = "install a CUDA build of torch in that environment"
 
 
@@ -59,11 +64,11 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
         if library in SUPPORTED and (text := versions.describe_untested(library, str(version))):
             yield Severity.NOTE, text, versions.ADVICE
 
-    gpus = len((facts.get("gpus") or {}).get("found") or [])
-    if gpus and not fact.get("cuda"):
-        yield Severity.PROBLEM, f"{gpus} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED
-    elif gpus and fact.get("gpus_seen") != gpus:
-        text = f"torch sees {fact.get('gpus_seen')} of {gpus} GPUs"
+    gpu_count = len((facts.get("gpus") or {}).get("found") or [])
+    if gpu_count and not fact.get("cuda"):
+        yield Severity.PROBLEM, f"{gpu_count} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED
+    elif gpu_count and fact.get("gpus_seen") != gpu_count:
+        text = f"torch sees {fact.get('gpus_seen')} of {gpu_count} GPUs"
         yield Severity.PROBLEM, text, "check CUDA_VISIBLE_DEVICES, and that the driver supports torch's CUDA version"
 
 
@@ -71,6 +76,7 @@ def _system(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
         return  # an older agent
 
+    # This maps each kernel feature that does not work to the reason.
     missing = fact["unavailable"]
     if not missing:
         yield Severity.OK, "pidfd and memfd are available", ""
@@ -87,6 +93,7 @@ def _system(fact: Facts, _: Facts) -> _Judgements:
 
 def _ptrace(fact: Facts, _: Facts) -> _Judgements:
     scope = fact.get("scope")
+    # From Yama's scope 2 on, an unprivileged process cannot attach to any other. A kernel without Yama has no scope.
     if fact.get("works") and (scope is None or scope < 2):
         yield Severity.OK, "native stack traces are available (ptrace)", ""
         return
@@ -117,9 +124,9 @@ def _limits(fact: Facts, facts: Facts) -> _Judgements:
     else:
         yield Severity.OK, f"{'unlimited' if soft in _UNLIMITED else soft} open files per process", ""
 
-    locked = fact["locked_memory"][0]
-    if locked not in _UNLIMITED and (facts.get("gpus") or {}).get("found"):
-        text = f"only {locked >> 10} KiB of memory may be locked: RDMA (InfiniBand, RoCE) cannot register its buffers"
+    lockable = fact["locked_memory"][0]
+    if lockable not in _UNLIMITED and (facts.get("gpus") or {}).get("found"):
+        text = f"only {lockable >> 10} KiB of memory may be locked: RDMA (InfiniBand, RoCE) cannot register its buffers"
         hint = "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the agent's unit; in a pod, of containerd's unit"
         yield Severity.WARNING, text, hint
 
@@ -133,10 +140,11 @@ def _ports(fact: Facts, _: Facts) -> _Judgements:
     else:
         yield Severity.OK, f"ports {span} are free", ""
 
-    outgoing = fact["outgoing"]
-    if outgoing and outgoing[0] <= fact["last"] and outgoing[1] >= fact["first"]:
+    # The kernel gives outgoing connections a port in this [first, last] range, and so may take one that rank 0 needs.
+    ephemeral_range = fact["outgoing"]
+    if ephemeral_range and ephemeral_range[0] <= fact["last"] and ephemeral_range[1] >= fact["first"]:
         hint = '`sysctl net.ipv4.ip_local_port_range="32768 60999"`'
-        text = f"the ephemeral port range {outgoing[0]}-{outgoing[1]} overlaps the rendezvous ports"
+        text = f"the ephemeral port range {ephemeral_range[0]}-{ephemeral_range[1]} overlaps the rendezvous ports"
         yield Severity.NOTE, text, hint
 
 
@@ -155,7 +163,7 @@ def _disk(fact: Facts, _: Facts) -> _Judgements:
     else:
         yield Severity.OK, text, ""
 
-    broken_locks = [name for name, holds in fact["locks"].items() if not holds]
+    broken_locks = [name for name, works in fact["locks"].items() if not works]
     if broken_locks:
         text = f"{disk}: file locks do not work ({', '.join(broken_locks)}): two launches could run the same job"
         yield Severity.PROBLEM, text, locks.ADVICE
@@ -176,6 +184,7 @@ def _gpus(fact: Facts, _: Facts) -> _Judgements:
 
     for gpu in gpus:
         name = f"GPU {gpu['index']}"
+        # The values are texts from nvidia-smi, which has no number for a GPU without ECC.
         if gpu["uncorrected"].isdecimal() and int(gpu["uncorrected"]):
             text = f"{name}: {gpu['uncorrected']} uncorrected ECC errors since the driver was loaded"
             yield Severity.PROBLEM, text, "run `nvidia-smi -r` or reboot; if they recur, take the GPU out of service"

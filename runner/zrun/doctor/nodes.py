@@ -8,6 +8,7 @@ from zrun.core.strings.formatting import format_list, format_size
 from zrun.doctor.result import CheckResult, Severity
 
 Facts = Mapping[str, Any]
+"""One node's diagnostics, such as `{"zrun": "0.6.0", "python": {"torch": ...}, "gpus": {"found": [...]}}`."""
 _SUBJECT: Final = "all-reduce"
 SKEW_S: Final = 1.0
 """Tolerated clock skew. Logs are merged by timestamp, but less than this is indistinguishable from latency."""
@@ -35,19 +36,22 @@ def compare_nodes(nodes: Mapping[str, Facts]) -> list[CheckResult]:
     """Return a result for each property that should match across nodes, and for the clocks."""
     results = []
     for subject, (read_value, severity, hint) in _SAME.items():
-        groups: dict[Any, list[str]] = defaultdict(list)
+        nodes_by_value: dict[Any, list[str]] = defaultdict(list)
         for node, facts in nodes.items():
-            groups[read_value(facts)].append(node)
+            nodes_by_value[read_value(facts)].append(node)
 
-        if len(groups) > 1:
-            details = "; ".join(f"{value or 'none'} on {format_list(names, 4)}" for value, names in groups.items())
+        if len(nodes_by_value) > 1:
+            details = "; ".join(
+                f"{value or 'none'} on {format_list(names, 4)}" for value, names in nodes_by_value.items()
+            )
             results.append(CheckResult(subject, severity, f"{subject} differs: {details}", hint))
-        elif len(nodes) > 1 and (value := next(iter(groups))) is not None:
+        elif len(nodes) > 1 and (value := next(iter(nodes_by_value))) is not None:
             results.append(CheckResult(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
     return results + _clocks(nodes)
 
 
 def _clocks(nodes: Mapping[str, Facts]) -> list[CheckResult]:
+    """Warn of each node whose clock is more than SKEW_S ahead of the coordinator's, or behind it."""
     ahead = {node: float(facts["clock_ahead_s"]) for node, facts in nodes.items() if "clock_ahead_s" in facts}
     hint = "run chrony or systemd-timesyncd on it: logs from several nodes are merged by timestamp"
     results = []
@@ -72,17 +76,18 @@ def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
         bandwidths        the `nodes` and `bytes_per_s` of each measured pair
     """
     slow = result.get("slow", {})  # an older coordinator measures no bandwidth
-    rates: dict[str, list[str]] = {}
+    bandwidth_texts: dict[str, list[str]] = {}
     for pair in result.get("bandwidths", ()):
+        # List the measurement under both nodes of the pair.
         for node, partner in zip(pair["nodes"], reversed(pair["nodes"]), strict=True):
-            rates.setdefault(node, []).append(f"{format_size(pair['bytes_per_s'])}/s with {partner}")
+            bandwidth_texts.setdefault(node, []).append(f"{format_size(pair['bytes_per_s'])}/s with {partner}")
 
     for node in result["passed"]:
         if node in slow:
             hint = "check its network adapter and cable"
             yield CheckResult(_SUBJECT, Severity.WARNING, f"its network is slow: {slow[node]}", hint, node)
         else:
-            text = ", ".join(["computation and all-reduce work", *rates.get(node, ())])
+            text = ", ".join(["computation and all-reduce work", *bandwidth_texts.get(node, ())])
             yield CheckResult(_SUBJECT, Severity.OK, text, node=node)
 
     for node, problem in result["faulty"].items():

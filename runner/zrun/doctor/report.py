@@ -19,9 +19,12 @@ _SHORTEST_VALUE: Final = 8
 """Shorter values of variables, such as `1` and `true`, would garble the text."""
 _URL: Final = re.compile(r"\b[a-z][a-z0-9+]*://[^\s'\"]+")
 _PATH: Final = re.compile(r"(?<![\w/])(?:~[\w.-]*|\.{1,2})?/[^\s'\"(),;]+")
+"""Matches a path that begins with `/`, `~/`, `~user/`, `./` or `../`."""
 _SOURCE_FILE: Final = re.compile(r"/\w+\.(?:py|cc|cpp|cu|hpp)(?::\d+)?:?$")
+"""Matches the end of a path such as `/train.py:12`."""
 _PUBLIC_PATHS: Final = frozenset({"/dev/shm", "/proc"})  # noqa: S108 - only a name
 _IP_ADDRESS: Final = re.compile(r"(?<![\w.])\d+(?:\.\d+){3}|(?<![\w:])[\da-fA-F]*(?::[\da-fA-F]*){2,7}(?!\w)")
+"""Matches whatever looks like IPv4 or IPv6. `_hide_address` sorts out the false matches."""
 
 
 class Anonymizer:
@@ -40,16 +43,19 @@ class Anonymizer:
     ) -> None:
         values = [value for value in variables.values() if len(value) >= _SHORTEST_VALUE]
         paths = {value for value in (*values, *folders) if value.startswith("/")}
+        # The Redactor masks exact values. Paths are left to `_hide_path`, which keeps the name of a source file.
         self._redactor = Redactor([*secrets, *(value for value in values if value not in paths)])
         self._spaced_paths = sorted((path for path in paths if " " in path), key=len, reverse=True)
 
         short_names = {name.partition(".")[0] for name in names} - {""}
         # Without names, the pattern is `(?!)`, which never matches.
         choices = "|".join(map(re.escape, sorted(short_names, key=len, reverse=True))) or "(?!)"
+        # This matches a name as a whole word, with any domain after it: `gpu1` also hides `gpu1.example.org`.
         self._names = re.compile(rf"(?<![a-z0-9])(?:{choices})(?![a-z0-9])(?:\.[\w-]+)*", re.IGNORECASE)
 
     def clean(self, text: str) -> str:
         """Return the text without its private parts, including a secret that was cut off at the end of a long error."""
+        # `cut` masks the known values. The Scrubber, which is given none, masks what merely looks like a credential.
         text = Scrubber(()).scrub(self._redactor.cut(text))
         for path in self._spaced_paths:
             text = text.replace(path, "/folder")
@@ -102,7 +108,7 @@ def format_report(
 
 
 def _hide_text(setting: str) -> str:
-    """Keep a setting's value only in the fields that change how zrun treats a job, which hold no free text."""
+    """Turn `name=value` into `name=...`, except for zrun's tuning fields, whose values hold no private text."""
     name = setting.partition("=")[0]
     is_plain = name.partition(".")[0] in {"disable_hooks", "checkpoint", "standby", "watchdog"} and "dir" not in setting
     return setting if is_plain else f"{name}=..."

@@ -35,6 +35,7 @@ _UNSEEN: Final = {
     RATES: "zrun saw no optimizer with a learning rate",
     WEIGHTS: "they could not be read",
 }
+"""For each aspect, the reason to give if no step had a value to compare."""
 _UNSEEN_IN_SESSION: Final = _UNSEEN | {
     LOSSES: "the script reports none (run.report(loss=…))",
     SAMPLES: "the Session has no Loader",
@@ -76,19 +77,22 @@ def _shorten(value: str | None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Each aspect (and the steps, where they differ) is EQUAL, DIFFERENT or NOT_COMPARED."""
+    """The result of comparing the steps of two runs."""
 
     outcome: dict[str, str]
+    """EQUAL, DIFFERENT or NOT_COMPARED for each aspect. The key STEPS is added if the runs made different steps."""
     why_not: dict[str, str]
+    """The reason for each aspect that is NOT_COMPARED."""
     differences: tuple[Difference, ...]
-    """The first of each aspect in each attempt, the earliest first."""
+    """The first difference of each aspect in each attempt, sorted by step."""
     others: tuple[str, ...]
     """Other metrics that differ, such as timings. They are reported but do not fail the comparison."""
     steps: int
+    """The number of the baseline's steps that the comparison covers."""
     again: int
     """Repeated steps in the disturbed run, summed over ranks."""
     gaps: tuple[str, ...] = ()
-    """The parts of compared aspects that were left out."""
+    """Sentences that say what was left out of the equal aspects. Each begins with the aspect's name."""
 
     @property
     def first(self) -> Difference | None:
@@ -102,6 +106,7 @@ class Check:
     why_not: str = ""
     """The reason, in case that nothing was compared."""
     compared: int = 0
+    """How many states or files were compared."""
     differences: list[Difference] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
 
@@ -124,12 +129,13 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     tally.add(_missing(baseline_steps.values(), disturbed_steps))
     for step in disturbed_steps:
         tally.compare_step(baseline_steps.get((step.rank, step.step)), step)
+    # `ends` has each rank's final state, which only a script with a Session records.
     if until is None and baseline.ends:
         tally.add(_compare_final_states(baseline.ends, disturbed.ends))
         tally.compared[WEIGHTS].add(baseline.last_step)
 
-    unseen = _UNSEEN_IN_SESSION if baseline.session else _UNSEEN
-    why_not = {aspect: unseen[aspect] for aspect in _ASPECTS if not tally.compared[aspect]}
+    unseen_reasons = _UNSEEN_IN_SESSION if baseline.session else _UNSEEN
+    why_not = {aspect: unseen_reasons[aspect] for aspect in _ASPECTS if not tally.compared[aspect]}
     if until is not None:
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
     differing = {aspect for aspect, _ in tally.firsts}
@@ -149,7 +155,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         (difference for difference in tally.firsts.values() if difference.what not in why_not), key=_order
     )
     steps = len({step.step for step in baseline_steps.values()})
-    again = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
+    repeated_steps = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
     gaps = tally.gaps([aspect for aspect in _ASPECTS if outcome[aspect] == EQUAL], steps)
     return Comparison(
         outcome=outcome,
@@ -157,7 +163,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         differences=tuple(differences),
         others=tuple(sorted(tally.others)),
         steps=steps,
-        again=again,
+        again=repeated_steps,
         gaps=tuple(gaps),
     )
 
@@ -176,6 +182,7 @@ class _Tally:
     firsts: dict[tuple[str, int], Difference] = field(default_factory=dict)
     """The earliest difference, by aspect and attempt."""
     others: set[str] = field(default_factory=set)
+    """The names of the metrics, other than losses, that differ."""
     _unmatched: set[str] = field(default_factory=set)
     """The labels of the models that only one run has had in the last step."""
 
@@ -191,13 +198,14 @@ class _Tally:
             self.add([Difference(STEPS, "", now.step, now.rank, now.attempt, undisturbed="not done", disturbed="done")])
             return
 
-        # Numbers are traced as text, so no deviation is tolerated.
+        # The empty dict is the tolerances. None are needed, because numbers are traced as text and must be equal.
         comparison = step_records.compare(before.record, now.record, {})
-        # Samples are the only values that are lists, namely of indices. Other samples would cause another loss or,
-        # where no loss was traced, other weights.
+        # If the step had really trained on other samples, its loss would differ too, or its weights where no loss was
+        # traced. A change of the samples is recognized by its type, since only their indices are lists.
         effect = Part.LOSSES if Part.LOSSES in comparison.compared else Part.WEIGHTS
         if effect in comparison.identical and any(isinstance(change.now, list) for change in comparison.changes):
-            # Only the indices differ: the resume reads a subset, or its skipping was taken for a prefetcher.
+            # The effect is identical, so the recorded indices mislead. For example, the resumed script reads a subset
+            # of the dataset, which numbers the same samples differently.
             comparison.compared.remove(Part.SAMPLES)
 
         for part in comparison.compared:
@@ -211,6 +219,7 @@ class _Tally:
             self._unmatched |= baseline_labels ^ disturbed_labels
 
     def _describe(self, change: ChangedValue, now: Step) -> Difference:
+        """Turn a changed value of the step `now` into a Difference. For weights, name the tensors that differ."""
         name = change.name
         old = _format_value(change.before)
         new = _format_value(change.now)
@@ -236,6 +245,7 @@ class _Tally:
     def gaps(self, equal: Sequence[str], steps: int) -> Iterator[str]:
         """Say what was left out of the aspects that are `equal`."""
         for aspect in equal:
+            # Equal weights in the last step make up for earlier steps without any.
             has_final_weights = aspect == WEIGHTS and self.baseline.last_step in self.compared[aspect]
             if len(self.compared[aspect]) < steps and not has_final_weights:
                 yield f"{aspect} were compared in {len(self.compared[aspect])} of {steps} steps"
@@ -259,15 +269,17 @@ def _missing(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Step]) ->
 
 def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[FinalState]) -> Iterator[Difference]:
     """Compare each rank's final state."""
-    last = {end.rank: end for end in sorted(disturbed, key=lambda end: end.attempt)}
+    last_end_by_rank = {end.rank: end for end in sorted(disturbed, key=lambda end: end.attempt)}
     for end in baseline:
-        other = last.get(end.rank)
-        if other is None:
+        disturbed_end = last_end_by_rank.get(end.rank)
+        if disturbed_end is None:
             yield Difference(WEIGHTS, "", end.step, end.rank, attempt=0, undisturbed="final state", disturbed="none")
             continue
 
-        for name in sorted({*end.state, *other.state}):
+        for name in sorted({*end.state, *disturbed_end.state}):
             was = end.state.get(name)
-            now = other.state.get(name)
-            if was != now or end.step != other.step:
-                yield Difference(WEIGHTS, name, other.step, end.rank, other.attempt, undisturbed=was, disturbed=now)
+            now = disturbed_end.state.get(name)
+            if was != now or end.step != disturbed_end.step:
+                yield Difference(
+                    WEIGHTS, name, disturbed_end.step, end.rank, disturbed_end.attempt, undisturbed=was, disturbed=now
+                )

@@ -15,13 +15,14 @@ from typing import Final
 from zrun.core.host.atomic_files import fsync_folder
 
 TEMPORARY: Final = ".zrun-drill"
-"""The name of a file that is about to replace one beside it."""
+"""The name under which a new file is prepared, before it is renamed over a file in the same folder."""
 MOST_BYTES: Final = 1 << 30
 """How much a drill copies for one run. Its folder is often in a home directory with a quota."""
 _BLOCK: Final = 1 << 20
 
 
 def status(path: Path) -> os.stat_result | None:
+    """Return the status of the path itself, without following a link, or None if it cannot be read."""
     try:
         return path.lstat()
     except OSError:
@@ -64,6 +65,7 @@ def copy_unless_huge(source: Path, target: Path) -> None:
 
 def copy_attributes(source: Path, target: Path) -> None:
     original = source.lstat()
+    # Set the group and the owner in separate calls. A -1 leaves the other unchanged.
     for owner, group in ((-1, original.st_gid), (original.st_uid, -1)):  # a user may be permitted to set only the group
         with suppress(OSError):
             os.chown(target, owner, group, follow_symlinks=False)
@@ -90,7 +92,7 @@ def has_same_content(path: Path, other: Path) -> bool:
 
 
 def write_back(source: Path, target: Path) -> None:
-    """Give `target` the content and the time of `source`. It keeps its inode, and only what differs is written."""
+    """Give `target` the content and modification time of `source`, by writing the differing blocks in place."""
     original = source.stat()
     if not has_same_content(source, target):
         with source.open("rb") as old, os.fdopen(os.open(target, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
@@ -118,7 +120,7 @@ def replace_by_empty(path: Path) -> None:
 
 
 def move_back(source: Path, target: Path) -> None:
-    """Rename, or copy from another file system. Either way, `target` appears at once."""
+    """Rename `source` to `target`, or copy it from another file system. Either way, `target` appears atomically."""
     if not rename(source, target):
         temporary = target.with_name(TEMPORARY)
         delete(temporary)
@@ -127,7 +129,7 @@ def move_back(source: Path, target: Path) -> None:
 
 
 def rename(source: Path, target: Path) -> bool:
-    """Return False if the two are on different file systems."""
+    """Rename `source`, creating the folders above `target`. Return False if they are on different file systems."""
     target.parent.mkdir(parents=True, exist_ok=True)
     try:
         source.rename(target)

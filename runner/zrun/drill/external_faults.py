@@ -38,8 +38,11 @@ class ExternalInjector:
     def __init__(self, drill: Drill, runs: Path, faults: Sequence[ScheduledFault], checkpoints: str) -> None:
         self._drill = drill
         self._runs = runs
+        """The folder that holds the run directories."""
         self._checkpoints = checkpoints
+        """The name of the checkpoints' folder within a run directory."""
         self._waiting = [fault for fault in faults if fault.kind.outside]
+        """The external faults that have not been injected yet."""
         self._ending = [fault for fault in self._waiting if fault.kind.name != "coordinator-kill"]
         """The faults that end an attempt."""
         self._by_kind: Mapping[str, Callable[[ScheduledFault, RunTrace], dict[str, Any] | None]] = {
@@ -54,14 +57,14 @@ class ExternalInjector:
 
     def look(self, traced: RunTrace) -> None:
         """Inject at most one fault that is due."""
-        done = traced.done_by_any(traced.attempt)
+        completed_step = traced.done_by_any(traced.attempt)
         for fault in self._waiting:
-            if done < fault.step:
+            if completed_step < fault.step:
                 continue
             details = self._by_kind[fault.kind.name](fault, traced)
             if details is not None:
                 self._waiting.remove(fault)
-                self._drill.comes(fault.number, attempt=traced.attempt, step=done, rank=fault.rank, **details)
+                self._drill.comes(fault.number, attempt=traced.attempt, step=completed_step, rank=fault.rank, **details)
                 return
 
     def is_over(self, traced: RunTrace) -> bool:
@@ -70,16 +73,19 @@ class ExternalInjector:
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
+        """Kill the job's "agent" or "coordinator". Return None if that process cannot be found yet."""
         run = find_run(self._runs, traced.job)
         if run is None:
             return None
 
         facts = read_json(run.root / SUPERVISOR_FACTS).get(program) or {}
         pid = int(facts.get("pid") or 0)
-        # The processes that serve a tool's launch were started for the tool's own run, which is beside it.
+        # Any path below `_runs` proves that the process is this drill's. It need not name this very run: if a tool has
+        # launched the training, the process was started for the tool's run.
         return {"pid": pid} if pid and _kill_if_owned(pid, f"{self._runs}/") else None
 
     def _preempt(self) -> dict[str, Any] | None:
+        """Send SIGTERM to `zrun launch`, as a scheduler does at a preemption."""
         if self.launch is None or self.launch.poll() is not None:
             return None
         self.preempted += 1
@@ -99,6 +105,7 @@ class ExternalInjector:
             return None
 
         file = _flip_a_byte(folder / newest.path.name)
+        # Each rank of this drill has the drill's settings in its environment, as this JSON text.
         if _kill_if_owned(pid, self._drill.to_json()):
             return {"checkpoint": newest.step, "file": str(file)}
         _flip_a_byte(folder / newest.path.name)  # undo: the rank had already exited

@@ -20,29 +20,36 @@ _OPTION: Final = re.compile(r"(rank|step)=(\d{1,9})")
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """`classes` are the expected incident classes (empty: no incident). `outside` faults are injected externally."""
+    """A kind of fault that the user can ask for."""
 
     name: str
     classes: tuple[str, ...] = ()
+    """The classes of incident that count as a correct detection. Empty if no incident is required."""
     outside: bool = False
+    """The drill's own process injects the fault, and not a rank."""
     of_a_rank: bool = True
+    """The fault hits one rank, and so takes `rank=`."""
 
 
 KINDS: Final = {
     kind.name: kind
     for kind in (
+        # A rank crashes.
         Kind("kill", ("crash",)),
         Kind("exit", ("crash",)),
         Kind("raise", ("crash",)),
+        # A rank sleeps, loops forever, or gets SIGSTOP.
         Kind("hang", ("hang",)),
         Kind("spin", ("hang",)),
         Kind("stop", ("hang",)),
+        # Memory, storage or data fail, or a rank slows down. `poison` makes one batch unreadable in every attempt.
         Kind("oom", ("oom",)),
         Kind("outage", ("outage",)),
         Kind("slow"),
         Kind("poison", ("crash", "poison")),
         Kind("corrupt-checkpoint", ("crash",), outside=True),
         Kind("disk-full"),
+        # One of zrun's own processes is killed or told to stop.
         Kind("node-loss", ("node",), outside=True, of_a_rank=False),
         Kind("coordinator-kill", outside=True, of_a_rank=False),
         Kind("preempt", outside=True, of_a_rank=False),
@@ -64,6 +71,7 @@ class ScheduledFault:
     """A fault with its rank and step resolved."""
 
     number: int
+    """The fault's position in the schedule, from 0."""
     kind: Kind
     rank: int | None
     step: int
@@ -163,9 +171,10 @@ def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ..
 
 
 def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None, start: int | None = None) -> list[str]:
-    """Return the `--set` options that the faults need. `patience_s` is the job's own watchdog.patience.
+    """Return the `--set` options that the faults need. `patience_s` is the job's own watchdog.patience, if it has one.
 
-    Give the run's first step as `start` if snapshots are automatic. A short run would then have none to resume from.
+    `start` is the run's first step. Pass it only if zrun chooses the interval of snapshots, which may be longer than a
+    short drill. The interval is then set so that a snapshot precedes the first fault.
     """
     names = [fault.kind.name for fault in faults]
     settings = []

@@ -42,7 +42,7 @@ class Change(Enum):
     REMOVE = auto()
     """A file or an empty folder is removed."""
     MOVE = auto()
-    """It gets another name, with all that is in it."""
+    """A file or a whole folder is moved away from this name."""
     REPLACE = auto()
     """Something is moved to this name."""
     LINK = auto()
@@ -161,9 +161,11 @@ _ARGUMENTS_AT: Final = 16
 _REQUEST: Final = struct.Struct("=QII iIQ6Q")
 """Id, thread and flags, and then the call's number, architecture, address and arguments."""
 _RESPONSE: Final = struct.Struct("=QqiI")
+"""The request's id, a return value, a negative errno or 0, and flags."""
 
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _AT_FDCWD: Final = -100
+"""In the place of a folder's descriptor, this stands for the working directory."""
 _RENAME_EXCHANGE: Final = 2
 _PATH_MAX: Final = 4096
 _MAX_LINKS: Final = 40
@@ -191,8 +193,10 @@ class FileCalls:
         self._calls = machine.calls
         self._listener = listener
         self._filtered = ThreadPoolExecutor(1, "zrun-filtered")
+        """The one thread that has the filter."""
         self._answering = ThreadPoolExecutor(_THREADS, "zrun-file-call")
         self._handle = self._filtered.submit(_install_filter, machine).result()
+        """The descriptor on which the kernel delivers the suspended calls, and takes the answers."""
         self._receiver = threading.Thread(target=self._receive, name="zrun-file-calls", daemon=True)
         self._closed = False
         self._receiver.start()
@@ -213,6 +217,7 @@ class FileCalls:
         poller = select.poll()
         poller.register(self._handle, select.POLLIN)
         while not self._closed:
+            # Wake up every 100 ms, to notice `close`.
             if any(events & select.POLLIN for _, events in poller.poll(100)):
                 request = bytearray(_REQUEST.size)
                 with suppress(FileNotFoundError, InterruptedError):  # the caller was killed or interrupted
@@ -221,15 +226,15 @@ class FileCalls:
 
     def _answer(self, request: bytearray) -> None:
         request_id, thread, _, call, _, _, *arguments = _REQUEST.unpack(request)
-        refusal = errno.EIO  # whatever goes wrong, the call must neither wait forever nor happen unseen
+        refusal_errno = errno.EIO  # whatever goes wrong, the call must neither wait forever nor happen unseen
         try:
             for change, path in _changes(self._calls[call], thread, arguments):
                 self._listener(change, path)
-            refusal = 0
+            refusal_errno = 0
         except OSError as error:
-            refusal = error.errno or errno.EIO
+            refusal_errno = error.errno or errno.EIO
         finally:
-            self._respond(request_id, refusal)
+            self._respond(request_id, refusal_errno)
 
     def _respond(self, request_id: int, refusal: int) -> None:
         """Let the call proceed, or fail it with the errno `refusal`."""
@@ -245,6 +250,7 @@ class FileCalls:
 def _install_filter(machine: _Machine) -> int:
     """Filter the calling thread, and return the descriptor that receives its calls. Raises OSError."""
     instructions = _filter(machine)
+    # These are an array of `struct sock_filter`, and the `struct sock_fprog` that points to it.
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *instruction) for instruction in instructions))
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
 
@@ -268,8 +274,10 @@ def _filter(machine: _Machine) -> list[tuple[int, int, int, int]]:
     for number, name in machine.calls.items():
         action = [notify]
         if name in _OPEN_FLAGS_AT:
+            # Each argument takes 8 bytes. Notify if any bit of _WRITING is set, and allow the call otherwise.
             load_flags = (_LOAD, 0, 0, _ARGUMENTS_AT + 8 * _OPEN_FLAGS_AT[name])
             action = [load_flags, (_JUMP_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
+        # If the call has another number, skip this action and go on to the next comparison.
         program += [(_JUMP_IF_EQUAL, 0, len(action), number), *action]
     return [*program, allow]
 
@@ -280,11 +288,13 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
     if flags is not None and not flags & _WRITING:
         return
 
+    # With this flag the two paths swap their files, so each is both moved and replaced.
     exchanges = call == "renameat2" and arguments[4] & _RENAME_EXCHANGE
     for change, path_at, folder_at in _ARGUMENTS[call]:
         name = os.fsdecode(_read(thread, arguments[path_at], _PATH_MAX).partition(b"\0")[0])
         folder = _AT_FDCWD if folder_at is None else ctypes.c_int(arguments[folder_at]).value
         start = f"/proc/{thread}/cwd" if folder == _AT_FDCWD else f"/proc/{thread}/fd/{folder}"
+        # A write goes through a symbolic link to its target. The other changes are taken to concern the link itself.
         path = _resolve(Path(start, name), thread, follow=change in (Change.WRITE, Change.EMPTY))
         if path is None:
             continue
@@ -301,6 +311,7 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
 def _open_flags(call: str, thread: int, arguments: list[int]) -> int | None:
     """Return the flags of a call that opens a file, or None if the call has none."""
     if call == "openat2":
+        # Its third argument points to a `struct open_how`, which begins with the flags.
         return int.from_bytes(_read(thread, arguments[2], 8), "little")
     return arguments[_OPEN_FLAGS_AT[call]] if call in _OPEN_FLAGS_AT else None
 
@@ -325,9 +336,10 @@ def _read(thread: int, address: int, size: int) -> bytes:
 def _resolve(path: Path, thread: int, *, follow: bool) -> Path | None:
     """Resolve a path as the caller would. Return None for one that names a descriptor, such as /dev/stdout."""
     for _ in range(_MAX_LINKS):
-        for own in ("/proc/self", "/proc/thread-self"):
-            if path.is_relative_to(own):
-                path = Path(f"/proc/{thread}", path.relative_to(own))
+        # Opened by this process, these paths would lead to the drill and not to the caller.
+        for self_path in ("/proc/self", "/proc/thread-self"):
+            if path.is_relative_to(self_path):
+                path = Path(f"/proc/{thread}", path.relative_to(self_path))
         path = Path(os.path.realpath(path.parent), path.name)
         if path.name == ".." or path.is_relative_to("/proc"):
             return None

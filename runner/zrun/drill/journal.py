@@ -58,11 +58,13 @@ class Journal:
     def __init__(self, folder: Path) -> None:
         self.path = folder / JOURNAL
         self.originals = folder / "originals"
+        """The folder that holds the original files, unless they are in one of the `stores`."""
         self.was: dict[Path, Was] = {}
+        """For each path that the run has created, removed or replaced: what was there before."""
         self.kept: dict[Path, Kept] = {}
-        """The originals of the names that are KEPT."""
+        """Where the original is, for each path that `was` lists as KEPT."""
         self.contents: dict[Path, Kept] = {}
-        """The copies of the files that the run could write in place, by the name that they had before it."""
+        """The copy of each file that the run has opened for writing, by the path that the file had before the run."""
         self.folder_times: dict[Path, int] = {}
         """The folders' original modification times.
 
@@ -73,6 +75,7 @@ class Journal:
         self.changed_since: set[Path] = set()
         """What someone else has changed since the drill was killed."""
         self.is_undone = False
+        """Every file is back, so that only the kept originals remain to be deleted."""
 
         if self.path.exists():
             for entry in parse_objects(self.path.read_bytes().splitlines()):
@@ -109,10 +112,10 @@ class Journal:
     @contextmanager
     def showing_life(self) -> Iterator[None]:
         """Keep touching the file during the block, for `last_alive`."""
-        over = threading.Event()
+        block_ended = threading.Event()
 
         def show_life() -> None:
-            while not over.wait(_LIFE_EVERY_S):
+            while not block_ended.wait(_LIFE_EVERY_S):
                 with suppress(OSError):
                     os.utime(self.path)
 
@@ -120,9 +123,9 @@ class Journal:
         try:
             yield
         finally:
-            over.set()
+            block_ended.set()
 
 
 def below(folder: Path, path: Path) -> Path:
-    """Return the place of an absolute path in a folder that mirrors the whole tree."""
+    """Return the place of an absolute path in a folder that mirrors the whole tree: /a/b becomes FOLDER/a/b."""
     return folder / path.relative_to("/")

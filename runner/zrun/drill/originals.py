@@ -46,6 +46,7 @@ _ALWAYS_COPIED_BYTES: Final = 16 << 20
 """A file up to this size is never replaced by another. It may be a lock, which must still exclude other jobs."""
 
 _Inode = tuple[int, int]
+"""A device and an inode number, which identify a file under any of its names."""
 
 
 class Originals:
@@ -69,10 +70,11 @@ class Originals:
         self._lock = threading.Lock()
 
         self._names: dict[_Inode, Path] = {}
-        """The name that each of the user's files had before the run, which may write it under another one."""
+        """The path that each of the user's files had before the run. The run may rename a file and then write it."""
         self._unnamed: set[_Inode] = set()
-        """The files that could not be linked, and have names that the drill does not know."""
+        """The files that were kept as a copy, and that live on under other hard links which the drill does not know."""
         self._copied: set[_Inode] = set()
+        """The files whose content is safe already, so that further writes need nothing."""
         self._copied_bytes = 0
         self._stores = {_mount_point(self._folder): self.journal.originals}
         """For each mount point, the folder that holds its originals. A hard link cannot cross mounts."""
@@ -87,6 +89,7 @@ class Originals:
             return
 
         try:
+            # Both conditions are tested again under the lock. Testing them here spares most calls the wait for a copy.
             if not self.journal.covers(path):
                 with self._lock:
                     self._protect_name(change, path)
@@ -98,6 +101,7 @@ class Originals:
             raise
 
     def _is_exempt(self, change: Change, path: Path) -> bool:
+        """Whether the change need not be undone, as for a cache, a device, or shared memory directly in /dev/shm."""
         if path.is_relative_to(_SHM):
             is_shared_memory = path.parent == _SHM and change is not Change.MAKE_FOLDER and not path.is_dir()
             if is_shared_memory:
@@ -116,11 +120,13 @@ class Originals:
 
         status = copies.status(path)
         if status is None:
+            # Nothing has this name yet. The undo takes away all of a NEW path, but a NEW_FOLDER only if it is empty.
             if change is Change.MAKE_FOLDER:
                 self._record(path, Was.NEW_FOLDER)
             elif change in (*_WRITES, Change.CREATE, Change.REPLACE):
                 self._record(path, Was.NEW)
-        elif path in self.journal.was:  # a new folder
+        elif path in self.journal.was:
+            # Recorded but not covered, so the run has made this folder. Now it may rename another folder over it.
             if change is Change.REPLACE and _loses_name(change, path, status):
                 self._record(path, Was.NEW)
         # The file keeps its name. Remember that it is the user's, for `_protect_content`.
@@ -156,7 +162,11 @@ class Originals:
                 self._unnamed.add(_inode(status))
 
     def _store_for(self, path: Path) -> Path:
-        """Return the folder for the originals of a file system. It is as far from the script's folders as can be."""
+        """Return the folder for the originals on the file system of `path`, and create it at the first use.
+
+        It goes into the topmost writable folder, far from those that the script lists or deletes. If none can be made,
+        the drill's own folder is used.
+        """
         mount = _mount_point(path.parent)
         if mount not in self._stores:
             writable_parents = [
@@ -167,6 +177,7 @@ class Originals:
             self._stores[mount] = self.journal.originals
             for folder in writable_parents:
                 store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
+                # Record it first, so that it is cleaned up even after a kill.
                 self.journal.add(store=store)
                 self.journal.folder_times.setdefault(folder, folder.stat().st_mtime_ns)
                 with suppress(OSError):
@@ -192,16 +203,18 @@ class Originals:
         if change is Change.EMPTY and status.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, status):
             return
 
-        if (name := self._names.get(_inode(status))) is None:  # undo.py would not find it, so the run gets a copy
+        if (name := self._names.get(_inode(status))) is None:
+            # The file's original path is unknown, so undo.py could not write the content back. Leave that file
+            # untouched, and let the run write to a copy.
             temporary = path.with_name(copies.TEMPORARY)
             self._record(temporary, Was.NEW)
             self._copy(path, temporary)
             temporary.replace(path)
             return
 
-        content = below(self.journal.originals / "in-place", name)
-        self._copy(path, content)
-        self.journal.add(path=name, content=content, inode=status.st_ino)
+        content_copy = below(self.journal.originals / "in-place", name)
+        self._copy(path, content_copy)
+        self.journal.add(path=name, content=content_copy, inode=status.st_ino)
         copies.sync(self.journal.path)
         self._copied.add(_inode(status))
 
@@ -213,6 +226,7 @@ class Originals:
                 return False
             self._record(path, Was.KEPT, place=place, inode=status.st_ino)
 
+        # `replace_by_empty` uses this temporary name, and a kill could leave the file behind.
         self._record(path.with_name(copies.TEMPORARY), Was.NEW)
         try:
             copies.replace_by_empty(path)
@@ -236,6 +250,7 @@ def _loses_name(change: Change, path: Path, status: os.stat_result) -> bool:
     """Whether a call that can succeed would delete what is at `path`, or take its name."""
     if change not in (Change.REMOVE, Change.REPLACE, Change.MOVE) or not os.access(path.parent, os.W_OK):
         return False
+    # The kernel refuses to remove or replace a folder that is not empty.
     is_full_folder = stat.S_ISDIR(status.st_mode) and any(path.iterdir())
     return _has_content(status) and (change is Change.MOVE or not is_full_folder)
 

@@ -25,11 +25,13 @@ from zrun.drill.runs import RunResult
 _REPORT_WITHIN_STEPS: Final = 55
 """A slow rank must be reported within this many steps."""
 _FINISHED: Final = "finished"
+"""The `outcome` of an attempt that has run to its end, in the verdict."""
 _NOT_INJECTED: Final = {
     "poison": "no batch of that number was read (a poisoned batch needs a Loader)",
     "disk-full": "no save was requested at or after that step, or that rank had nothing to write",
     "corrupt-checkpoint": "no checkpoint of that step or a later one was committed",
 }
+"""For the kinds of fault that need an opportunity: why there was none."""
 
 
 @dataclass(slots=True)
@@ -44,10 +46,13 @@ class Outcome:
     came: dict[str, Any]
     """Has `at` (Unix time), `attempt` and `step`. Some faults add the poisoned `batch` or the damaged `checkpoint`."""
     incidents: list[dict[str, Any]] = field(default_factory=list)
+    """The verdict's incidents that this fault explains. Those marked `suspicion` were never confirmed."""
     detected_s: float | None = None
     recovered_s: float | None = None
+    """The time until the next attempt had completed its first step."""
     steps_lost: int | None = None
     resumed_from: dict[str, Any] | None = None
+    """The `step` of the state that the next attempt has loaded, and its `tier`, which says where it was stored."""
     summary: str = ""
     problem: str = ""
     together: list[ScheduledFault] = field(default_factory=list)
@@ -109,7 +114,11 @@ def _incidents(run: RunResult) -> list[dict[str, Any]]:
 
 
 def _incidents_of(outcome: Outcome, run: RunResult, claimed_ids: set[int]) -> list[dict[str, Any]]:
-    """Return the incident of the fault's attempt. An outage has two, and a poisoned batch all that name it."""
+    """Return the incidents that a fault has caused. `claimed_ids` are those that earlier faults explain.
+
+    Most faults cause one, in the attempt that they hit. An outage is injected into two attempts in a row. A poisoned
+    batch fails every attempt that reads it.
+    """
     unclaimed = [incident for incident in _incidents(run) if int(incident["id"]) not in claimed_ids]
     if batch := outcome.came.get("batch"):
         return [incident for incident in unclaimed if incident.get("batch") == batch]
@@ -161,10 +170,11 @@ def _check_detection(outcome: Outcome) -> None:
     if outcome.detected_s is None and incident.get("at"):
         outcome.detected_s = max(0.0, datetime.fromisoformat(incident["at"]).timestamp() - float(outcome.came["at"]))
 
-    classes = {name for other in outcome.together for name in other.kind.classes}
-    wrong_classes = [other["class"] for other in outcome.incidents if other["class"] not in classes]
+    # If several faults hit one attempt, the incident may have the class and the rank of any of them.
+    expected_classes = {name for other in outcome.together for name in other.kind.classes}
+    wrong_classes = [other["class"] for other in outcome.incidents if other["class"] not in expected_classes]
     blamed_ranks = {incident.get("rank"), *(incident.get("ranks") or [])}
-    if incident["suspicion"] and "hang" not in classes:
+    if incident["suspicion"] and "hang" not in expected_classes:
         outcome.problem = f"it was only suspected: {outcome.summary}"
     elif wrong_classes:
         outcome.problem = f"reported as {wrong_classes[0]} instead of {fault.kind.classes[0]}: {outcome.summary}"
@@ -174,28 +184,29 @@ def _check_detection(outcome: Outcome) -> None:
 
 def _check_recovery(outcome: Outcome, run: RunResult) -> None:
     """Measure recovery in the attempt that followed the fault."""
-    ended = [int(incident["attempt"]) for incident in outcome.incidents] or [int(outcome.came["attempt"])]
-    following = max(ended) + 1
-    record = _attempt_record(run, following)
+    ended_attempts = [int(incident["attempt"]) for incident in outcome.incidents] or [int(outcome.came["attempt"])]
+    next_attempt = max(ended_attempts) + 1
+    record = _attempt_record(run, next_attempt)
     outcome.resumed_from = record.get("resumed_from")
 
-    first = run.traced.first_step(following)
-    if first is None and record.get("outcome") == _FINISHED:  # only the final save remained
+    first_step = run.traced.first_step(next_attempt)
+    if first_step is None and record.get("outcome") == _FINISHED:  # only the final save remained
         outcome.steps_lost = 0
-        outcome.summary = outcome.summary or f"attempt {following} had no steps left"
+        outcome.summary = outcome.summary or f"attempt {next_attempt} had no steps left"
         return
+    # There was neither a further attempt nor an incident.
     if not record and not outcome.incidents and run.finished:
         outcome.problem = outcome.problem or "the job finished before the fault took effect: choose an earlier step"
         return
-    if first is None:
+    if first_step is None:
         outcome.problem = outcome.problem or "no step completed after the fault"
         return
 
-    outcome.recovered_s = max(0.0, first.at - float(outcome.came["at"]))
-    outcome.steps_lost = sum(_lost(run, attempt) for attempt in ended)
+    outcome.recovered_s = max(0.0, first_step.at - float(outcome.came["at"]))
+    outcome.steps_lost = sum(_lost(run, attempt) for attempt in ended_attempts)
     if not outcome.summary:
-        ended_as = _attempt_record(run, ended[-1]).get("outcome")
-        outcome.summary = f"attempt {ended[-1]} {ended_as or 'ended'}, attempt {following} resumed"
+        ended_as = _attempt_record(run, ended_attempts[-1]).get("outcome")
+        outcome.summary = f"attempt {ended_attempts[-1]} {ended_as or 'ended'}, attempt {next_attempt} resumed"
 
     damaged_step = outcome.came.get("checkpoint")
     if damaged_step is not None and (outcome.resumed_from or {}).get("step") == damaged_step:
@@ -215,6 +226,7 @@ def _lost(run: RunResult, attempt: int) -> int:
 
 
 def _coordinator_killed(outcome: Outcome, run: RunResult) -> None:
+    """Check that the same attempt has trained on after the coordinator was killed."""
     later_steps = [
         step
         for step in run.traced.steps
@@ -227,6 +239,7 @@ def _coordinator_killed(outcome: Outcome, run: RunResult) -> None:
 
 
 def _slow(outcome: Outcome, run: RunResult) -> None:
+    """Check that the slow rank was reported as a straggler, provided that the run was long enough."""
     rank = outcome.fault.rank
     attempt = outcome.came["attempt"]
     reports = (event for event in run.events if event.get("remark") == "straggler")
@@ -246,6 +259,7 @@ def _slow(outcome: Outcome, run: RunResult) -> None:
 
 
 def _disk_full(outcome: Outcome, run: RunResult) -> None:
+    """Check that the job has reported the failed save."""
     failures = [
         event
         for event in run.events

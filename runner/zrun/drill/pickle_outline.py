@@ -8,6 +8,7 @@ import pickletools
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
+# These tables are keyed by the names of opcodes. A size is the number of operands that the opcode takes off the stack.
 _CONSTANTS: Final = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}
 _EMPTY: Final = {"EMPTY_DICT": dict, "EMPTY_LIST": list, "EMPTY_SET": list, "EMPTY_TUPLE": tuple}
 _TUPLE_SIZES: Final = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
@@ -17,7 +18,10 @@ _IGNORED: Final = frozenset({"PROTO", "FRAME"})
 
 @dataclass(eq=False)
 class Outline:
-    """Stands for a class or function, or for the result of calling one. It only keeps what it is given."""
+    """A placeholder for a class or function, or for the result of calling one.
+
+    For example, `OrderedDict(a=1)` becomes `Outline("OrderedDict", (), {"a": 1})`.
+    """
 
     name: str
     arguments: tuple[Any, ...] = ()
@@ -48,7 +52,9 @@ class _Reader:
     def __init__(self) -> None:
         self.stack: list[Any] = []
         self._outer: list[list[Any]] = []
+        """The stacks that MARK has put aside, innermost last."""
         self._memo: dict[int, Any] = {}
+        """The values that the pickle may refer to again, by number."""
 
     def apply(self, name: str, argument: Any, *, is_literal: bool) -> None:
         """Execute the opcode `name`. A literal is one that only pushes its argument, such as a number or a string."""
@@ -60,6 +66,7 @@ class _Reader:
                 self._outer.append(self.stack)
                 self.stack = []
             case "BINPUT" | "LONG_BINPUT" | "MEMOIZE":
+                # MEMOIZE has no argument, and uses the next free number.
                 self._memo[len(self._memo) if argument is None else argument] = self.stack[-1]
             case "POP":
                 self.stack.pop()
@@ -72,8 +79,10 @@ class _Reader:
                 items = self._take(2) if name == "SETITEM" else self._take_marked()
                 target = self.stack[-1]
                 contents = target.contents if isinstance(target, Outline) else target
+                # Keys and values alternate.
                 contents.update(zip(items[::2], items[1::2], strict=True))
             case "BUILD":
+                # This is where unpickling would call `__setstate__`.
                 state = self.stack.pop()
                 self.stack[-1].contents.update(state if isinstance(state, dict) else {"state": state})
             case _:
@@ -110,15 +119,18 @@ class _Reader:
         return value
 
     def _take(self, count: int) -> list[Any]:
+        """Pop `count` values, and return them in the order in which they were pushed."""
         return [self.stack.pop() for _ in range(count)][::-1]
 
     def _take_marked(self) -> list[Any]:
+        """Pop all values since the last MARK."""
         items = self.stack
         self.stack = self._outer.pop()
         return items
 
 
 def _extend(target: Any, items: list[Any]) -> None:
+    """Append to a list. An Outline stores the items under their indices."""
     if isinstance(target, Outline):
         target.contents.update(enumerate(items, len(target.contents)))
     else:

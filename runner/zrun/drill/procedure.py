@@ -23,6 +23,7 @@ from zrun.drill.saved_files import SavedFiles, compare_files
 from zrun.formats.script_saves import history
 
 _STEP_EXPECTED_S: Final = 120.0
+"""If the baseline shows no step for this long, the user is warned."""
 _SHOWN: Final = 3
 _VISIBLE_STEPS: Final = (
     "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn, or in a "
@@ -72,23 +73,26 @@ class Procedure:
             restores = compare_restores(baseline.traced, disturbed.traced)
 
             has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
-            saved: list[SavedFiles] = []
+            saved_files: list[SavedFiles] = []
             files = Check(why_not="the runs differ in their steps")
             if has_same_steps:
-                saved = [self._files_of(baseline), self._files_of(disturbed)]
-                files = compare_files(*saved)
+                saved_files = [self._files_of(baseline), self._files_of(disturbed)]
+                files = compare_files(*saved_files)
 
+            # `judge` takes the comparison of the baseline with the control, or None while there is no control. In its
+            # answer, `wrong` is the first difference that it blames on the resume.
             judge = partial(answer.answer, disturbed.traced, compared, finished=disturbed.finished, restores=restores)
-            verdict = judge(None, files=files)
+            judgement = judge(None, files=files)
             control = None
             # A wrongly restored state is proof by itself. Any other difference could be chance.
-            if (verdict.wrong is not None and not restores.differences) or files.differences:
+            if (judgement.wrong is not None and not restores.differences) or files.differences:
                 self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
                 control = self._run(runs.CONTROL, baseline)
                 require_clean_baseline(control)
-                if saved:
-                    files = compare_files(saved[0], saved[1], self._files_of(control))
-                verdict = judge(compare(baseline.traced, control.traced), files=files)
+                if saved_files:
+                    # Compare again, without the files that differ in the control too.
+                    files = compare_files(saved_files[0], saved_files[1], self._files_of(control))
+                judgement = judge(compare(baseline.traced, control.traced), files=files)
 
         problems = outcome.problems(baseline, disturbed, outcomes, compared)
         problems += [
@@ -96,7 +100,7 @@ class Procedure:
             for difference in restores.differences[:_SHOWN]
         ]
         problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN]]
-        if verdict.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
+        if judgement.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
             problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
 
         return Report(
@@ -108,13 +112,14 @@ class Procedure:
             problems=problems,
             overrides=overrides,
             left_out_from=left_out_from,
-            answer=verdict,
+            answer=judgement,
             control=control,
             restores=restores,
             files=files,
         )
 
     def _files_of(self, run: RunResult) -> SavedFiles:
+        """Read the files that a run has written. They were moved aside when the user's own were put back."""
         return SavedFiles(run, protection.aside(self._folder, run.name))
 
     def _run(
@@ -124,6 +129,7 @@ class Procedure:
         schedule: Sequence[faults.ScheduledFault] = (),
         overrides: Sequence[str] = (),
     ) -> RunResult:
+        """Make one run. If files are protected, its changes to them are undone at its end."""
         run = runs.Run(
             self._request, self._folder, name, self._follow, faults=schedule, overrides=overrides, baseline=baseline
         )
@@ -138,6 +144,7 @@ class Procedure:
         A training whose steps cannot be seen would run to its end, in spite of --steps.
         """
         self._on_progress(name, step)
+        # `step` is 0 until the first one is complete.
         if self._step_due_at is not None and (step or time.monotonic() > self._step_due_at):
             self._step_due_at = None
             if not step:
@@ -149,16 +156,17 @@ class Procedure:
         If only the script saves, the faults follow its first save, or there would be nothing to resume from.
         """
         traced = baseline.traced
-        after = traced.start - 1
+        after_step = traced.start - 1
         if not (traced.session or traced.framework):
-            after = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after)
+            after_step = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after_step)
 
-        schedule = faults.schedule_faults(requested_faults, traced.world_size, traced.last_step, after)
+        schedule = faults.schedule_faults(requested_faults, traced.world_size, traced.last_step, after_step)
         for fault in schedule:
             self._say(f"zrun: fault: {fault}")
         return schedule
 
     def _overrides(self, schedule: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
+        """Return the `--set` options that the disturbed run needs, such as more frequent snapshots."""
         traced = baseline.traced
         spec = self._request.spec
         snapshots_are_rare = (traced.session or traced.framework) and spec.checkpoint.memory_every == "auto"

@@ -38,6 +38,7 @@ _ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _LEFTOVERS_S: Final = 5.0
 """How long the processes of a run may outlive its launch."""
 _TRIAL: Final = ("/bin/sh", "-c", ": > /dev/null")
+"""A harmless command that opens a file for writing, and so fails unless its calls can be watched."""
 
 Say = Callable[[str], object]
 Start = Callable[[Callable[[], Any]], Any]
@@ -48,6 +49,7 @@ def find_obstacle() -> str | None:
     """Return why files cannot be protected on this system, or None if they can."""
     needs = "it needs seccomp's notifications (Linux 5.5) and access to the memory of its own children"
     try:
+        # FileCalls suspends each system call that changes a file, and asks a listener. This listener allows them all.
         calls = FileCalls(lambda *_: None)
     except OSError as error:
         return f"{needs} ({error.strerror})"
@@ -59,21 +61,21 @@ def find_obstacle() -> str | None:
 
 
 def in_keeper(work: Callable[[], int]) -> int:
-    """Call `work` in the keeper, and return the exit code that it gives. It gets this process's Ctrl-C."""
+    """Call `work` in the keeper, and return its exit code. Ctrl-C reaches `work` as a KeyboardInterrupt."""
     _flush_streams()  # or the keeper would print it again
 
     # Nothing is written to this pipe. The keeper's read returns once the command's end is closed, even by a kill.
-    command_ended, command_lives = os.pipe()
+    read_end, write_end = os.pipe()
     if not (pid := os.fork()):
-        os.close(command_lives)
-        _run_as_keeper(work, command_ended)
-    os.close(command_ended)
+        os.close(write_end)
+        _run_as_keeper(work, read_end)
+    os.close(read_end)
 
     try:
         with _handling(lambda *_: os.kill(pid, signal.SIGTERM)):
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # not reaped yet, so the handler cannot hit a stranger
     finally:
-        os.close(command_lives)
+        os.close(write_end)
 
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if code < 0:
@@ -108,6 +110,7 @@ def _flush_streams() -> None:
 
 
 def _end_with_command(command_ended: int) -> None:
+    """Block until the `zrun drill` command has gone, which closes the pipe, and then interrupt the keeper."""
     os.read(command_ended, 1)
     os.kill(os.getpid(), signal.SIGTERM)
 
@@ -118,7 +121,7 @@ def _interrupt(*_: object) -> NoReturn:
 
 @contextmanager
 def _handling(handler: Callable[..., object]) -> Iterator[None]:
-    """Handle the signals that end a drill. Respects nohup."""
+    """Give the signals that end a drill to `handler` during the block. A SIGHUP that nohup ignores stays ignored."""
     handled = [
         number for number in _ENDING_SIGNALS if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN
     ]
@@ -152,6 +155,7 @@ def only_drill(drills: Path, say: Say) -> Iterator[None]:
             say(f"zrun: waiting for another drill in {drills}, because both may write the same files")
             locks.lock(handle, fcntl.LOCK_EX, path)
 
+        # A journal is deleted once its files are back, so any that remains is that of an unfinished drill.
         for folder in sorted(file.parent for file in drills.glob(f"*/{JOURNAL}")):
             say(f"zrun: putting back the files that were changed by the unfinished drill in {folder}")
             journal = Journal(folder.resolve())
@@ -164,7 +168,10 @@ def only_drill(drills: Path, say: Say) -> Iterator[None]:
 
 @contextmanager
 def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start]:
-    """Undo what the processes of the run `name` do to files. Only the keeper may call it: it ends all descendants.
+    """Undo, at the end of the block, what the processes of the run `name` have done to files.
+
+    Those processes must be started through the yielded function. Changes in the `exempt` folders are not undone.
+    Only the keeper may call this, because it ends all descendants of the calling process.
 
     Raises:
         ZrunError: If a change had to be refused, or a file could not be put back.
@@ -172,6 +179,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
     """
     originals = Originals(folder, exempt)
     calls = FileCalls(originals.before)
+    # This keeps touching the journal. After a kill, its time tells the run's changes from the user's later ones.
     with originals.journal.showing_life():
         try:
             yield calls.start
@@ -196,6 +204,8 @@ def aside(folder: Path, name: str) -> Path:
 
 
 class UnprotectedError(UsageError):
+    """A file of the user's could not be kept, or could not be put back."""
+
     exit_code = Exit.OWN_FAILURE
 
 

@@ -38,6 +38,7 @@ _LIKELY_CAUSES: Final = {
     WEIGHTS: "The optimizer's state, or these weights, are not restored.",
     FILES: "The script keeps these tensors in a variable that a resume does not restore.",
 }
+"""What to suspect, by the first aspect that the resume has changed."""
 _MAKE_DETERMINISTIC: Final = (
     "To compare the rest, seed every generator and call torch.use_deterministic_algorithms(True)."
 )
@@ -52,12 +53,15 @@ class Report:
     """The baseline, which is the first run without faults."""
     disturbed: RunResult
     outcomes: Sequence[Outcome]
+    """How the job has dealt with each fault. It is empty for `--fault none`, which only tests determinism."""
     compared: Comparison
+    """The step-by-step comparison of the baseline and the disturbed run."""
     problems: Sequence[str]
     overrides: Sequence[str]
     left_out_from: int | None
     """The step at which a poisoned batch was skipped."""
     answer: Answer
+    """Whether the job resumes exactly, and which differences are due to the resume or to chance."""
     control: RunResult | None = None
     """The second undisturbed run, if one was needed."""
     restores: Check = field(default_factory=Check)
@@ -107,19 +111,19 @@ def _row(outcome: Outcome) -> list[str]:
 def format_summary(report: Report) -> list[str]:
     """Return the lines below the table: the comparison, the verdict and any problems."""
     compared = report.compared
-    outcomes = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome.items())
+    aspect_results = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome.items())
     repeats = f", {compared.again} repeated across all ranks" if compared.again else ""
-    lines = [f"{outcomes}  ({compared.steps} steps{repeats})"]
+    lines = [f"{aspect_results}  ({compared.steps} steps{repeats})"]
     checks = _name_checks(report)
     lines.append(" · ".join(f"{aspect} {check.outcome}" for aspect, check in checks.items()))
 
     unchecked = {
         aspect: check.why_not for aspect, check in checks.items() if check.outcome == NOT_COMPARED and check.why_not
     }
-    reasons: dict[str, list[str]] = {}
+    aspects_by_reason: dict[str, list[str]] = {}
     for aspect, why in (compared.why_not | unchecked).items():
-        reasons.setdefault(why, []).append(aspect)
-    lines += [f"{', '.join(aspects)} not compared: {why}" for why, aspects in reasons.items()]
+        aspects_by_reason.setdefault(why, []).append(aspect)
+    lines += [f"{', '.join(aspects)} not compared: {why}" for why, aspects in aspects_by_reason.items()]
     lines += compared.gaps
 
     if report.calm.trainings > 1:
@@ -139,6 +143,7 @@ def format_summary(report: Report) -> list[str]:
 
 
 def _name_checks(report: Report) -> dict[str, Check]:
+    """Return the comparisons other than that of the steps, by their names in the report."""
     if not report.outcomes:  # without faults, nothing is restored
         return {"saved files": report.files}
     return {"restored state": report.restores, "saved files": report.files}
@@ -148,8 +153,8 @@ def list_unseen(report: Report) -> list[str]:
     """Return all that the drill has not compared."""
     compared = report.compared
     # The text of each gap begins with the name of its aspect.
-    partial = {gap.split()[0] for gap in compared.gaps}
-    unseen = [*compared.why_not, *(f"some {aspect}" for aspect in compared.outcome if aspect in partial)]
+    partly_compared = {gap.split()[0] for gap in compared.gaps}
+    unseen = [*compared.why_not, *(f"some {aspect}" for aspect in compared.outcome if aspect in partly_compared)]
     for aspect, check in _name_checks(report).items():
         unseen += [aspect] if check.outcome == NOT_COMPARED else check.left_out
     return [*unseen, "the script's other variables"]
@@ -163,6 +168,7 @@ def _describe_unseen(report: Report) -> str:
 
 
 def _describe_pass(report: Report) -> str:
+    """Return the text after "PASSED: ", which claims only what the drill has tested."""
     if not report.outcomes:
         has_weights = report.compared.outcome[WEIGHTS] == EQUAL
         return "the script is deterministic" if has_weights else "the runs are equal in what was compared"
@@ -202,6 +208,7 @@ def _explain(report: Report) -> list[str]:
         lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
 
     if report.restores.differences:
+        # This check compares the state after a resume with the same run's state before the fault.
         lines.append("Both values are from the disturbed run, so the resume causes this.")
     elif wrong is not None and by_chance is not None:
         lines.append(f"The script is not deterministic, but this differs only after a resume: {wrong}")

@@ -76,10 +76,12 @@ class RunResult:
 
     name: str
     code: int
+    """The exit code of zrun."""
     seconds: float
     traced: RunTrace
     log: Path
     run: RunFolder | None
+    """The run directory, or None if the launch never made one."""
     verdict: dict[str, Any]
     events: list[dict[str, Any]]
     came: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -89,7 +91,7 @@ class RunResult:
     ended_early: bool = False
     """The drill has stopped it, after the steps that were asked for."""
     trainings: int = 1
-    """The number of jobs of the command that have trained. All else is about the first."""
+    """How many of the command's jobs have trained. The trace, verdict and events are those of the first such job."""
 
     @property
     def finished(self) -> bool:
@@ -103,6 +105,7 @@ class RunResult:
     def ledger(self) -> list[Entry]:
         """Read the *ledger*, which is zrun's log of the script's saves."""
         node = next(self.run.root.glob("node-*"), None) if self.run is not None else None
+        # Any node's folder leads to the entries of all nodes. The attempt and rank (0, 0) matter only for writing.
         return Ledger(node, 0, 0).read() if node is not None else []
 
 
@@ -153,13 +156,13 @@ class Run:
         self._runs = folder / name
         self._log = folder / f"{name}.log"
 
-        # `Drill` has the settings for the ranks. Given a number of steps, they wait there to be stopped; with 0, they
-        # train on.
+        # `Drill` has the settings for the ranks: a folder for their traces, their faults, and the number of steps after
+        # which they wait to be stopped. With 0 steps, they train on.
         can_wait = not any(fault.kind.outside for fault in faults)  # a rank that waits cannot save at a preemption
         self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
         if baseline is not None:
-            traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
-            self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(traces))
+            baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
+            self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(baseline_traces))
 
         self._command = _command(request, self._runs, overrides)
         self._injector = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
@@ -167,12 +170,13 @@ class Run:
         self._ended_early = False
 
     def run(self, start: Start = lambda starter: starter()) -> RunResult:
-        """Run the job, whose processes are started through `start`."""
+        """Run the job. `start` calls the function that starts zrun, and can thus watch its changes to files."""
+        # `came` gets one file for each fault that has been injected.
         for folder in (self._runs, self._drill.traces, self._drill.came):
             private_files.make_folder(folder)
 
-        began = time.monotonic()
-        deadline = None if self._request.within_s is None else began + self._request.within_s
+        started_at = time.monotonic()
+        deadline = None if self._request.within_s is None else started_at + self._request.within_s
         launches = 0
         try:
             while True:
@@ -181,7 +185,7 @@ class Run:
                 # Relaunch with the same command after an injected preemption.
                 if code != Exit.PREEMPTED or launches > self._injector.preempted or not in_time:
                     break
-            seconds = time.monotonic() - began
+            seconds = time.monotonic() - started_at
         finally:
             self._stop_leftover_jobs()
         return self._result(code, seconds, in_time=in_time)
@@ -192,6 +196,7 @@ class Run:
         if run is not None:
             traced.add_samples(run)
         if self._request.steps:
+            # The ranks may have trained on before the stop reached them. Drop those steps.
             traced.cut(self._request.steps)
 
         events = []
@@ -232,6 +237,7 @@ class Run:
         try:
             while process.poll() is None:
                 traced = self._traces.read()
+                # This injects an external fault, if one is due.
                 self._injector.look(traced)
                 self._on_progress(self._name, traced.done_by_all(traced.attempt))
                 if self._end_early():
@@ -248,6 +254,7 @@ class Run:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
         finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
+        # A fault in the last steps must still get its restart, which `is_over` waits for.
         if not finished_traces or not self._injector.is_over(finished_traces[0]):
             return False
         self._ended_early = True
@@ -275,8 +282,8 @@ class Run:
 
 def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> list[str]:
     name = request.spec.name[: _LONGEST_NAME - len(_NAME_SUFFIX)] + _NAME_SUFFIX
-    form = ["--name", name] if request.file is None else ["launch", str(request.file)]
-    words = [*_ZRUN, *form, "--run-dir", str(runs), *request.options]
+    launch_words = ["--name", name] if request.file is None else ["launch", str(request.file)]
+    words = [*_ZRUN, *launch_words, "--run-dir", str(runs), *request.options]
     # These come last, so that no user override can select the job's real name or checkpoints.
     for setting in (f"name={name}", f"checkpoint.dir={_CHECKPOINTS}", *overrides):
         words += ["--set", setting]
@@ -284,7 +291,10 @@ def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> lis
 
 
 def _stop(process: "subprocess.Popen[bytes]", after_s: float = 0.0) -> int:
-    """Stop a launch that has not ended `after_s`. A second SIGINT skips the save, which a drill has no use for."""
+    """Give a launch `after_s` to end by itself, then stop it, and return its exit code.
+
+    It gets SIGINT twice, and SIGKILL as a last resort. The second SIGINT skips the save, which a drill has no use for.
+    """
     for wait_s in (after_s, _SECOND_SIGNAL_S):
         with suppress(subprocess.TimeoutExpired):
             return process.wait(wait_s)

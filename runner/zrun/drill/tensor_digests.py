@@ -13,7 +13,7 @@ from zrun.formats.checkpoint.safetensors import parse_header
 _CHUNK_BYTES: Final = 1 << 20
 _NUMPY_MAGIC: Final = b"\x93NUMPY"
 _BYTES: Final = ("ByteStorage", "UntypedStorage")
-"""Such tensors are left out. They are mostly the states of generators, which may differ without any effect."""
+"""Tensors of these storage types are left out. Most are states of random generators, which may differ harmlessly."""
 
 
 def digest_tensors(path: Path) -> dict[str, str] | None:
@@ -26,6 +26,7 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
                 entries = parse_header(path).tensors.items()
                 return {name: _digest(file, entry.start, entry.end - entry.start) for name, entry in entries}
             if magic == _NUMPY_MAGIC:
+                # A .npy file has one array, which has no name.
                 return dict(_of_array("", file, path.stat().st_size))
             if magic.startswith(b"PK"):  # a zip archive
                 with zipfile.ZipFile(file) as archive:
@@ -50,6 +51,7 @@ def _digest(file: IO[bytes], start: int, size: int) -> str:
 
 def _of_array(name: str, file: IO[bytes], size: int) -> Iterator[tuple[str, str]]:
     """Yield the name and digest of a NumPy array, unless its header says that it holds Python objects."""
+    # The header is the first line, and `|O` is its dtype for objects.
     if b"'|O'" not in file.readline():  # equal objects may be pickled differently
         yield name, _digest(file, 0, size)
 
@@ -77,6 +79,8 @@ class _Storage(NamedTuple):
 
 
 class _Tensor(NamedTuple):
+    """A view of a storage. The offset and the strides count elements."""
+
     storage: _Storage
     offset: int
     shape: tuple[int, ...]
@@ -88,11 +92,15 @@ def _digest_tensor(archive: zipfile.ZipFile, member: str, tensor: _Tensor) -> st
     item_bytes = archive.getinfo(member).file_size // max(1, tensor.storage.elements)
     last_index = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.strides, strict=True))
     with archive.open(member) as file:
+        # A tensor with an axis of size 0 has no bytes.
         return _digest(file, tensor.offset * item_bytes, (last_index + 1) * item_bytes if all(tensor.shape) else 0)
 
 
 def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
-    """Yield each tensor with the keys that lead to it. Those below a key that is an object are missed."""
+    """Yield each tensor with its path of keys, such as `model/fc.weight`. Only string and integer keys are followed.
+
+    `root` was read without unpickling: an Outline stands for each object, and a Reference for each storage.
+    """
     seen: set[int] = set()
     queue = deque([("", root)])
     while queue:
@@ -100,8 +108,9 @@ def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
         arguments: tuple[Any, ...] = value.arguments if isinstance(value, Outline) else ()
         if arguments and isinstance(arguments[0], Reference):
             # torch pickles a tensor as a call whose arguments begin with its storage, offset, shape and strides.
-            _, kind, key, _, elements = arguments[0].value
-            if kind.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
+            # The reference is ("storage", its type, its key in the archive, its device, its number of elements).
+            _, storage_type, key, _, elements = arguments[0].value
+            if storage_type.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
                 _, offset, shape, strides, *_ = arguments
                 yield path.lstrip("/"), _Tensor(_Storage(key, elements), offset, shape, strides)
         elif isinstance(value, (dict, list, tuple, Outline)) and id(value) not in seen:

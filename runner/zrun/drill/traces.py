@@ -38,11 +38,16 @@ class Step:
     rank: int
     step: int
     counted: int
-    """Its number in the run directory, which is lower after a resume that zrun did not see."""
+    """The rank's own number for the step. It is below `step` after a resume that zrun did not see."""
     at: float
+    """When the step was completed, as Unix time."""
     session: bool
+    """Whether a Session has counted the step."""
     record: StepRecord
-    """Its weights are `digest:prints` by a model's label, with two characters of `prints` for each tensor."""
+    """The step's samples, learning rates, losses and weights.
+
+    Each model's weights are a text `digest:prints`, where `prints` has a fingerprint of two characters for each tensor.
+    """
     metrics: dict[str, str]
     """What a Session has reported, other than losses."""
     state: State
@@ -115,7 +120,11 @@ class RunTrace:
         return max(self.completed.get(attempt, {}).values(), default=0)
 
     def is_past(self, count: int) -> bool:
-        """Whether all ranks of the newest attempt have completed the job's first `count` steps, and it goes on."""
+        """Whether all ranks of the newest attempt have completed the job's first `count` steps, and more would follow.
+
+        That shows in a rank that waits to be stopped, or has made a further step. A job with exactly `count` steps is
+        left to end by itself.
+        """
         if not self.steps or len(self.completed.get(self.attempt, ())) < self.world_size:
             return False
         last = self.start + count - 1
@@ -139,6 +148,7 @@ class RunTrace:
 
     def before_updates(self) -> dict[tuple[int, int, int], State]:
         """Return the state before each step's updates, by attempt, rank and step."""
+        # `_before` is keyed by the ranks' own count. Each attempt's offset turns that into the step of the training.
         offsets = {step.attempt: step.step - step.counted for step in self.steps}
         return {
             (attempt, rank, step + offsets.get(attempt, 0)): state
@@ -201,6 +211,7 @@ class RunTrace:
         records = {(attempt, rank): RankRecord.read(run.batch_records(attempt), rank) for attempt, rank in self.pids}
         for step in self.steps:
             if Part.SAMPLES not in step.record.parts:  # a Session names its batches
+                # A record's values are stored by name. There is only one list of samples, so its name is empty.
                 step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.counted)}})
 
     def cut(self, count: int) -> None:
@@ -219,8 +230,9 @@ class TraceReader:
         self._jobs: dict[str, RunTrace] = {}
 
     def read(self) -> RunTrace:
-        """Return the trace of the first job that has trained."""
+        """Read the new lines of all jobs. Return the trace of the first job that has trained, or else an empty one."""
         for path in sorted(self._folder.glob(f"*/*{TRACE_SUFFIX}")):
+            # The path ends in JOB/attempt-A.rank-R.jsonl.
             attempt, rank = (int(part.rpartition("-")[2]) for part in path.name.removesuffix(TRACE_SUFFIX).split("."))
             traced = self._jobs.setdefault(path.parent.name, RunTrace(path.parent.name))
             for line in self._readers.setdefault(path, RankEventReader(path)).read():

@@ -39,21 +39,25 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
     if not journal.is_undone:
         if after_kill:  # first, because this attempt changes files too, and may be killed in turn
             journal.add(changed_since=_find_changed_since(journal))
+        # This keeps touching the journal, so that after a kill these changes are not taken for the user's.
         with journal.showing_life():
             problems = _restore_all(journal, aside)
 
     if not problems:
         _delete_originals(journal)
+    # Scripts sort their checkpoints by the folders' times. After a kill, a newer time may be the user's doing.
     if not after_kill:
         for folder, time in journal.folder_times.items():
             with suppress(OSError):
                 os.utime(folder, ns=(folder.stat().st_atime_ns, time))
+    # After a failure, the journal stays so that the next drill tries again, but only once.
     if after_kill or not problems:
         journal.path.unlink(missing_ok=True)
     return problems
 
 
 def _restore_all(journal: Journal, aside: Path) -> list[str]:
+    """Restore every content and then every name, and return a message for each that has failed."""
     # A name needs no step of its own if a folder around it is put back as a whole.
     names = sorted((path for path in journal.was if not journal.covers(path.parent)), reverse=True)
     steps: list[tuple[Path, Callable[[], None]]] = [
@@ -97,28 +101,33 @@ def _find_changed_since(journal: Journal) -> list[Path]:
 
 
 def _locate(journal: Journal, path: Path) -> Path:
-    """Return where the file is that had this name before the run."""
-    holders = [holder for holder in (path, *path.parents) if holder in journal.kept]
-    places = (journal.kept[holder].place / path.relative_to(holder) for holder in holders)
+    """Return where the file that was at `path` before the run is now.
+
+    If the run has removed or replaced it, or a folder around it, it is among the kept originals. Otherwise it is still
+    at `path`.
+    """
+    kept_paths = [kept_path for kept_path in (path, *path.parents) if kept_path in journal.kept]
+    places = (journal.kept[kept_path].place / path.relative_to(kept_path) for kept_path in kept_paths)
     return next(filter(os.path.lexists, places), path)
 
 
 def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
     """Write a file's original bytes back, after copying the run's version below `aside`."""
-    content, inode = journal.contents[path]
+    content_copy, inode = journal.contents[path]
     file = _locate(journal, path)
     current = copies.status(file)
+    # The drill would have kept a file that the run replaced. So another inode at `path` is someone else's file.
     is_replaced = current is None or (file == path and current.st_ino != inode)
     if is_replaced or file in journal.changed_since:
-        if not copies.has_same_content(content, file):
+        if not copies.has_same_content(content_copy, file):
             raise _ChangedSinceError
         return
 
-    if not journal.covers(path) and not copies.has_same_content(content, file):
+    if not journal.covers(path) and not copies.has_same_content(content_copy, file):
         with suppress(OSError):  # the original matters more than what the run has written
             below(aside, path).parent.mkdir(parents=True, exist_ok=True)
             copies.copy_unless_huge(file, below(aside, path))
-    copies.write_back(content, file)
+    copies.write_back(content_copy, file)
 
 
 def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
@@ -150,6 +159,7 @@ def _restore_original(journal: Journal, path: Path, current: os.stat_result | No
     if path in journal.changed_since:
         raise _ChangedSinceError
 
+    # The user's own file still has the name, as when the call that would have removed it has failed.
     if (
         current is not None
         and current.st_ino == inode

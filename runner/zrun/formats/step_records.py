@@ -21,7 +21,7 @@ from zrun.core.host.private_files import KeptFile, make_folder, open_append
 from zrun.formats.batches.records import may_be_same_samples
 
 _SMALL_LOSS: Final = 0.01
-"""A smaller loss is often the difference of larger terms, and has their rounding errors."""
+"""Smaller losses get the tolerance of this one, because they often carry the rounding errors of larger terms."""
 
 
 class Part(StrEnum):
@@ -29,11 +29,15 @@ class Part(StrEnum):
 
     SAMPLES = "samples"
     GENERATORS = "generators"
+    """The states of the random generators."""
     RATES = "rates"
+    """The learning rates."""
     SCALER = "scaler"
+    """The gradient scaler of mixed precision."""
     LOSSES = "losses"
     WEIGHTS = "weights"
     MOMENTS = "moments"
+    """The optimizer's state."""
 
 
 Value = float | int | str | list[str]
@@ -73,8 +77,9 @@ class StepComparison:
 
     step: int
     changes: list[ChangedValue] = field(default_factory=list)
-    """In the order of the parts."""
+    """The values that differ, in the order of Part."""
     compared: set[Part] = field(default_factory=set)
+    """The parts in which at least one value clearly agrees or clearly differs."""
     identical: set[Part] = field(default_factory=set)
     """The parts that agree without any tolerance. A float of 0 does not count, since many steps may have it."""
 
@@ -92,6 +97,7 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
     for part in Part:
         old = before.parts.get(part, {})
         new = now.parts.get(part, {})
+        # In spite of their type, these are all pairs of values. Those that have changed are selected below.
         pairs = [ChangedValue(part, name, old[name], new[name]) for name in new if name in old]
 
         floor = _SMALL_LOSS if part is Part.LOSSES else 0.0
@@ -122,6 +128,7 @@ def _agrees(before: Value, now: Value, tolerance: float | None, floor: float) ->
     if isinstance(before, list) and isinstance(now, list):
         if not (before and now):
             return None
+        # This tests whether the shorter list is the end of the longer one.
         if now[-len(before) :] == before[-len(now) :]:  # batches that the script has read and skipped come first
             return True
         return None if may_be_same_samples(before, now) else False
@@ -143,6 +150,7 @@ class StepWriter:
         self._limit = limit
         self._size = 0
         self._file = KeptFile()
+        """A KeptFile notices if the script has closed its descriptor. `write` then opens the file again."""
 
     def write(self, line: Mapping[str, Any]) -> None:
         if self._size >= self._limit:

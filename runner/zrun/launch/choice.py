@@ -27,6 +27,7 @@ from zrun.launch.supervisor.slurm_job import SlurmJob
 _ENDED_FOR_GOOD: Final = FINAL - {JobState.PREEMPTED}
 """A run in one of these states continues only on request, or after a requeue."""
 _MOST_NAMED: Final = 5
+"""How many files, variables or runs a message lists."""
 
 
 class Source(Enum):
@@ -44,12 +45,13 @@ class LaunchRequest:
     Attributes:
         place: The runs' parent directory or their coordinator, for messages.
         resume: The id given with `--resume`; empty without one, and None without the option.
+        observe: `--observe` was given, with which a command does not continue its last run unasked.
         slurm: The enclosing Slurm job. At a submission, it has no id yet.
         on_cluster: The job goes to a standalone coordinator.
-        attach: Follow a run that is live there.
-        once: With this key, a run that has finished there is not repeated.
+        attach: If a run is live at that coordinator, follow it instead of failing.
+        once: The key of `--once`. A run that has finished at that coordinator with this key is not repeated.
         goes_back: `--step` was given, with which a run that has succeeded can be resumed too.
-        is_launch: It is one of the launches that a command makes.
+        is_launch: The request comes from a launcher below a command, such as a torchrun line in a shell script.
 
     """
 
@@ -140,7 +142,7 @@ class PastRun(Protocol):
 
     @property
     def standing(self) -> Standing | None:
-        """Set if another Slurm job holds the run, so that this launch cannot have it."""
+        """The state of another Slurm job that holds the run, so that this launch cannot have it. Otherwise None."""
 
     @property
     def was_killed_by_slurm(self) -> bool: ...
@@ -154,7 +156,7 @@ class PastRun(Protocol):
     def once_key(self) -> str: ...
     @property
     def match(self) -> Match | None:
-        """None for another command's run."""
+        """How the run's command compares with this one, or None if they have too little in common."""
 
     @property
     def relation(self) -> Relation: ...
@@ -164,7 +166,7 @@ class PastRun(Protocol):
 
     @property
     def refusal(self) -> str:
-        """Why it has failed as soon as it was continued unasked, if it has: its ranks found other settings."""
+        """Why the ranks refused to continue this run unasked, having found other settings; "" if they did not."""
 
     @property
     def edited(self) -> list[str]:
@@ -202,6 +204,7 @@ class RunChoice:
 
 
 _NEW: Final = RunChoice(None, "")
+"""Start a new run, without a message."""
 
 
 def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
@@ -212,7 +215,8 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     choice = _choose(request, runs)
     run = next((run for run in runs if run.folder == choice.folder), None)
 
-    # A command that has been recognized differs only in what nobody has chosen, such as a port.
+    # Warn if the run continues with other arguments. An exact match needs no warning, because it differs only in what
+    # nobody has chosen, such as a port.
     is_recognized = run is not None and run.match is not None and run.match.is_exact
     if run is None or choice.done or is_recognized or not run.differences:
         return choice
@@ -220,13 +224,17 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
 
 
 def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunChoice:
-    """Take the run that the submission has chosen. With `has_begun`, an earlier allocation of this job has had it."""
+    """Inside a Slurm job that zrun has submitted, take the run that was chosen at the submission.
+
+    `has_begun` says that an earlier allocation of this job has started the run, so that this is a requeue.
+    """
     if has_begun:
         return replace(_resume_requeued(run, slurm), is_submitted=True)
     return RunChoice(run.folder, "", requeued=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
 
 
 def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
+    # This is `--resume=JOB`. A bare `--resume` is the empty string, and is handled further down.
     if request.resume:
         return _choose_by_id(request, runs, request.resume)
     task_runs = runs_of_task(request.slurm, runs)
@@ -236,13 +244,18 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     choice = _choose_by_name(request, task_runs if request.slurm else runs)
     if choice.folder is not None or request.resume is None or not task_runs:
         return choice
+
+    # The name alone would start a new run, but a bare `--resume` also continues one that has failed or was stopped.
     if run := last_of_training(task_runs):
         return _resume_on_request(request, run)
     return _choose_on_request(request, [], task_runs)
 
 
 def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
-    """Return the run that a launch with a name continues, provided that it has not ended for good."""
+    """Return the newest run with the same arguments if it is unfinished, or else the newest run of this training.
+
+    The result may have ended for good, which the caller must check.
+    """
     same = next((run for run in runs if run.relation is Relation.SAME), None)
     if same is not None and is_unfinished(same):
         return same
@@ -283,8 +296,8 @@ def describe_resume(saved: SavedWork, note: str = "") -> str:
 def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     """Choose for a job file or a named command: the requeued run, or else the last run of this training."""
     slurm = request.slurm
-    allocation_runs = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
-    if slurm and (requeued := _find_requeued_by_name(slurm, allocation_runs)):
+    slurm_job_runs = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
+    if slurm and (requeued := _find_requeued_by_name(slurm, slurm_job_runs)):
         return _resume_requeued(requeued, slurm)
     if request.fresh:
         return _NEW
@@ -293,7 +306,7 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
     if with_key and not last_of_training(runs):  # the key says that this is the same launch
         return _choose_on_cluster(request, with_key[0])
 
-    newest = last_of_training(allocation_runs) or last_of_training(runs)
+    newest = last_of_training(slurm_job_runs) or last_of_training(runs)
     if newest is None:
         return _explain_other_trainings(runs)
     if request.on_cluster:
@@ -321,19 +334,22 @@ def _choose_held(request: LaunchRequest, run: PastRun, standing: Standing) -> Ru
     """
     job = run.job
     if standing.phase is Phase.UNKNOWN:
+        # Slurm did not say whether that job still exists.
         why = f"nothing was submitted, because {job} may still be live ({standing.describe()})"
         raise UnreachableError(why, f"try again once Slurm answers; if you know that it has ended, pass --resume={job}")
 
-    live = f"{job} is live ({standing.describe()})"
+    live_message = f"{job} is live ({standing.describe()})"
     if run.differences:
         raise UsageError(
-            f"{live}, and this launch differs from it: {run.differences}",
+            f"{live_message}, and this launch differs from it: {run.differences}",
             f"to change it, give `zrun stop {job}`, and launch with --resume={job}; "
             "for a second job, name another output folder, or pass --fresh",
         )
     if not request.submits:
-        raise UsageError(live, f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh")
-    return RunChoice(run.folder, f"{live}; following it (--fresh submits another)", done=True)
+        raise UsageError(
+            live_message, f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh"
+        )
+    return RunChoice(run.folder, f"{live_message}; following it (--fresh submits another)", done=True)
 
 
 def _find_requeued_by_name(slurm: SlurmJob, allocation_runs: Sequence[PastRun]) -> PastRun | None:
@@ -391,24 +407,27 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
     if requeued := _choose_requeued(request, earlier):
         return requeued
 
-    same = [(run, match) for run, match in earlier if match.is_exact]
+    exact_matches = [(run, match) for run, match in earlier if match.is_exact]
     if request.resume is not None:
-        similar = [(run, match) for run, match in earlier if not match.other_arguments]
-        return _choose_on_request(request, _unedited_first(same) or similar, task_runs)
+        with_same_arguments = [(run, match) for run, match in earlier if not match.other_arguments]
+        return _choose_on_request(request, _unedited_first(exact_matches) or with_same_arguments, task_runs)
 
     if request.fresh or request.observe or not earlier:
         return _NEW
-    if not same:
+    if not exact_matches:
         closest_run, closest_match = min(earlier, key=lambda pair: pair[1].distance)
         return _explain_mismatch(closest_run, closest_match)
-    if live := next((run for run, _ in same if run.is_live), None):
+    if live := next((run for run, _ in exact_matches if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
 
-    run, match = _unedited_first(same)[0]
+    run, match = _unedited_first(exact_matches)[0]
+    # A run that has failed by a refusal is left to the end, where the message gives that reason.
     if run.state in _ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
         message = f"starting over; --resume={run.job} would continue that {run.state} run"
         return RunChoice(None, message) if can_continue else _NEW
+
+    # Twins cannot be told apart, so this run might be the other twin's.
     if match.has_twin:
         return _explain_twin(request, run)
 
@@ -423,6 +442,7 @@ def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun
 
     A sweep may rewrite one settings file for each member. Then the run that has read today's content is meant.
     """
+    # No older run could be continued, so no files need to be compared.
     if all(run.state == JobState.SUCCEEDED for run, _ in same[1:]):
         return list(same)
     position = next((position for position, (run, _) in enumerate(same) if not run.edited), 0)
@@ -452,6 +472,7 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
 
     for run, match in candidates:
         was_interrupted = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
+        # If a command has made the same launch several times, nothing says which of the runs is this launch's.
         if was_interrupted and not (match.has_twin and request.is_launch):
             choice = _resume_requeued(run, slurm)
             if not match.distance:
@@ -461,6 +482,7 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
 
 
 def _explain_mismatch(run: PastRun, match: Match) -> RunChoice:
+    """Start a new run. Name the most similar earlier one, if the user may have meant to continue that."""
     is_worth_naming = run.state not in _ENDED_FOR_GOOD or (run.state == JobState.STOPPED and run.lists_checkpoints)
     if not is_worth_naming or run.is_live:
         return _NEW
@@ -493,6 +515,7 @@ def _choose_on_request(
 
     newest, match = candidates[0]
     unfinished = [run.job for run, _ in candidates if run.state != JobState.SUCCEEDED]
+    # Runs with other variables, or twins, may be the members of a sweep. Then the newest need not be the one meant.
     if len(unfinished) > 1 and (match.changed or match.has_twin):
         listed = ", ".join(unfinished[:_MOST_NAMED])
         raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")

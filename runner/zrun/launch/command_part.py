@@ -74,21 +74,26 @@ class CommandPart(RunObserver):
     ) -> None:
         self._command_folder = folder
         self._context = context
+        """What the command passes down. Its `options` are those given to zrun, such as {"resume": ""}."""
         self._node = node
         self._say = say
         self._variables = env.snapshot()
         self._number = len(folder.note("launches"))
+        """How many launches the command has made before this one. The call also counts this one."""
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
 
-        # Name the launch after its script, unless that is a temporary file.
+        # Name the launch after its script, which is its first word. A script that the command has just written to a
+        # temporary file has a random name, so the launch is then called "launch".
         invocation = launch_command.describe(spec, context, folder.started_at())
         is_temporary = invocation.own_words[0].is_written and not invocation.own_words[0].is_place
         self._script = _name_script("launch" if is_temporary else spec.name, context)
+        # `position` is the number of earlier launches of the same script.
         position = folder.note("names", self._script).count(self._script)
         name = self._numbered(position) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
+        # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
         is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
         self._command = LaunchCommand(
             Path(context.runs),
@@ -102,6 +107,7 @@ class CommandPart(RunObserver):
             used=frozenset(Path(record).parent.name for record in folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
         )
+        """Compares this launch with earlier runs: `see` with one run, and `own_runs` lists the exact matches."""
 
         # Find the run that it had last time, and the one that `--resume` gives it.
         self._last = self._find_last() if self.is_first else None
@@ -119,7 +125,11 @@ class CommandPart(RunObserver):
         return to_job_name(f"{self._script}-{position + 1}" if position else self._script)
 
     def _find_family(self, name: str, spec: JobSpec) -> list[RunFolder]:
-        """Return the runs that this launch may have had. With `--name`, they are numbered, and nodes must agree."""
+        """Return the runs that this launch may have had.
+
+        With `--name`, launches are numbered (train, train-2), and this one may have had any number last time. A launch
+        on several nodes looks only under its present name, on which all nodes must agree.
+        """
         if "name" not in self._context.options or spec.nodes_max > 1:
             return runs.find_runs(Path(self._context.runs), name)
         numbered = re.compile(rf"{re.escape(self._numbered(0))}(-\d+)?")
@@ -128,6 +138,7 @@ class CommandPart(RunObserver):
         )
 
     def _earlier(self, folder: RunFolder) -> EarlierLaunch | None:
+        """Return this node's record of the launch that has used the run in `folder`, if there is one."""
         return finished_launches.find_earlier(folder, self._node, self._command.old_command)
 
     def _find_last(self) -> PastRun | None:
@@ -136,6 +147,7 @@ class CommandPart(RunObserver):
         # Only records of the old format 1 lack a caller. They told equal launches apart by their positions alone.
         launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
         if len({earlier.record.number for earlier in launches.values()}) > 1:
+            # This writes to the runs' records, so the runs are read again below.
             mark_twins(launches)
 
         own_runs = self._command.own_runs()
@@ -168,11 +180,11 @@ class CommandPart(RunObserver):
         """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better."""
 
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
-            """Return a sort key, which is lowest for the run that fits best."""
+            """Return a sort key that prefers few differences, then unedited files, then the same position."""
             run = self._command.see(folder)
             earlier = self._earlier(folder)
-            is_elsewhere = earlier is None or earlier.record.number != self._number
-            return run.match.distance if run.match else math.inf, bool(run.edited), is_elsewhere
+            has_other_position = earlier is None or earlier.record.number != self._number
+            return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
 
         unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
         if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
@@ -202,6 +214,7 @@ class CommandPart(RunObserver):
             return spec
 
         directory = read_spec(own_run)["checkpoint"]["dir"] if own_run else ""
+        # Unless the earlier run has a folder directly below the shared one, take the first free number.
         if directory.rpartition("/")[0] != shared_dir:
             taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
             for number in count(position):
@@ -231,8 +244,9 @@ class CommandPart(RunObserver):
         if last is None or not self._continues(last):
             return False
 
-        lost = launch_output.lost_results(last.record.results)
-        if obstacle := self._find_obstacle(run, last) or self._find_reset(lost):
+        # These are the result files that no longer hold what the launch wrote to them.
+        lost_results = launch_output.lost_results(last.record.results)
+        if obstacle := self._find_obstacle(run, last) or self._find_reset(lost_results):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
@@ -241,10 +255,14 @@ class CommandPart(RunObserver):
             if edited := run.edited:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
 
+        # The first note tells the other nodes. The second tells this command's later launches, and the user.
         last.note_pass()
         self._note_passed(last)
-        if lost:
-            self._say(f"zrun: warning: {lost[0]} no longer holds what that launch wrote; --fresh would run it again")
+        if lost_results:
+            self._say(
+                f"zrun: warning: {lost_results[0]} no longer holds what that launch wrote; --fresh would run it again"
+            )
+        # The command may read the launch's output, as with `| tee`. So the old logs are printed to redirected streams.
         launch_output.print_again(run.folder, self._context.host_pid)
         return True
 
@@ -271,9 +289,10 @@ class CommandPart(RunObserver):
     def _find_obstacle(self, run: PastRun, last: EarlierLaunch) -> str:
         """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
-        changed = self._command.compare(record) if record else None
+        differences = self._command.compare(record) if record else None
         is_surplus = self._is_surplus(last)
-        if record is None or changed is None or (changed.has_moved and not is_surplus):
+        # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
+        if record is None or differences is None or (differences.has_moved and not is_surplus):
             return "it now names another place"
         if record.has_twin:
             return "its command made this very launch several times"
@@ -284,7 +303,7 @@ class CommandPart(RunObserver):
         return last.obstacle()
 
     def _follows_newer_results(self, last: EarlierLaunch) -> bool:
-        """Whether an earlier launch of this command has saved since, as just before a preemption."""
+        """Whether a launch that precedes this one in the command has run again, and saved, since `last` ended."""
         folders = (RunFolder(Path(record).parent) for record in self._command_folder.notes("records"))
         return any(last.has_ended_before(folder) and finished_launches.saved_files(folder) for folder in folders)
 
@@ -304,6 +323,7 @@ class CommandPart(RunObserver):
         caller = self._command.invocation.caller
         for earlier in filter(None, map(self._earlier, self._family)):
             passes = earlier.count_passes()
+            # `is_below` tests that the earlier launch was made by the same command.
             if passes > earlier.record.passes_seen and earlier.is_below(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
                 self._note_passed(earlier)
@@ -317,7 +337,7 @@ class CommandPart(RunObserver):
     # The record
 
     def uses(self, folder: RunFolder) -> None:
-        """Record this launch in the run that was chosen for it, and in its host."""
+        """Record this launch in its run, and in its host. This callback of RunObserver comes once the run is chosen."""
         super().uses(folder)
         if self.host is not None:
             with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:
@@ -333,12 +353,14 @@ class CommandPart(RunObserver):
         self._open(launch_record.locate(folder, self._node))
 
     def _record(self, folder: RunFolder) -> LaunchRecord:
+        """Build the launch's record: its position, its command as digests, and the variables that the command set."""
         changes = launch_command.changed_variables(self._context, self._variables)
         caller = self._command.invocation.caller.hidden(folder.job)
+        # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 
     def _open(self, path: Path) -> None:
-        """Make a launch record this command's, so that it gets this command's exit status in place of the last."""
+        """Adopt the launch record at `path`: drop the last command's exit status, and register for this command's."""
         with suppress(OSError):
             path.with_suffix(".status").unlink()
         self._command_folder.note("records", str(path))

@@ -31,6 +31,7 @@ from zrun.launch.identity.values import Identity
 from zrun.launch.launch_record import LaunchRecord
 
 _PASSES: Final = "passed-over"
+"""A file in the run directory, with one line for each time that the launch was passed over."""
 _MOST_OUTPUT_FILES: Final = 10_000
 
 
@@ -61,6 +62,7 @@ class EarlierLaunch:
     def has_ended_before(self, other: RunFolder) -> bool:
         """Whether the other run was last launched after this one's end."""
         with suppress(OSError):
+            # The verdict is last written at a run's end, and spec.json at each launch.
             return self.folder.verdict.stat().st_mtime < other.spec_json.stat().st_mtime
         return False
 
@@ -68,11 +70,12 @@ class EarlierLaunch:
         """Whether the command `caller` has made this launch. In format 1, the file's name has proved that already."""
         if self.record.caller is None:
             return True
-        changed = caller.hidden(self.folder.job).compare(self.record.caller)
-        return changed is not None and not changed.words
+        # The record has only digests, salted with the run's id. `hidden` brings today's command into that form.
+        differences = caller.hidden(self.folder.job).compare(self.record.caller)
+        return differences is not None and not differences.words
 
     def obstacle(self) -> str:
-        """Return why the results of this finished launch cannot stand for another, or "" if they can."""
+        """Return why this finished launch must run again, or "" if its results can still be used."""
         # A run directory with files of another user is not trusted.
         if why := why_foreign(self.folder.root):
             return why
@@ -86,8 +89,8 @@ class EarlierLaunch:
             return f"{replaced} has been written since"
 
         # The other nodes learn of a pass only through this directory. If they share it, each has a record here.
-        nodes = len(last_attempt(read_verdict(self.folder))["nodes"])
-        is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
+        node_count = len(last_attempt(read_verdict(self.folder))["nodes"])
+        is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= node_count
         return "" if is_shared else "the nodes share no run directory"
 
     def _replaced_checkpoints(self) -> Iterator[Path]:
@@ -118,18 +121,20 @@ def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunc
 
 def _written(folder: RunFolder) -> history.Files:
     """Return the files that the script has saved, from the ledger in which the ranks record each of its saves."""
+    # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.
     return history.replay(Ledger(folder.node(""), 0, 0).read())
 
 
 def saved_files(folder: RunFolder) -> list[str]:
     """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
     files = {str(path) for path in _written(folder)}
-    # This maps the training's files to their digests, and its output folder to the marker OUTPUT.
+    # Rank 0's record maps the training's files to their digests, and its output folder to the marker OUTPUT.
     recorded = sources.read(sources.locate(folder.root, 0))
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))
         files.update(islice(_files_below(output, skipping=folder.root.parent), _MOST_OUTPUT_FILES))
 
+    # zrun's newest checkpoint counts only if nothing else was saved, and if it is not in an object store.
     newest = read_verdict(folder)["checkpoints"][-1:]
     directory = parse_location(read_spec(folder)["checkpoint"]["dir"], folder.root)
     if not files and isinstance(directory, Path):

@@ -91,6 +91,7 @@ class JobFile:
 
     def choose(self) -> RunChoice:
         """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if that run is live."""
+        # Inside a Slurm job that zrun has submitted, the submission has chosen the run already.
         if self.slurm is not None and (folder := slurm_runs.find_submitted(self.runs_dir)):
             record = slurm_record.read(folder)
             has_begun = record is not None and record["restarts"] is not None
@@ -103,6 +104,7 @@ class JobFile:
         Those that have given way to another are left out, and so are those that will never begin.
         """
         folders = runs.find_runs(self.runs_dir, self.spec.name) if self.candidates is None else self.candidates
+        # `read_match` returns the id of the run to which this one has given way.
         past = [JobFileRun(folder, self) for folder in folders if not other_runs.read_match(folder)]
         return [run for run in past if run.job == self.resume or not run.is_void]
 
@@ -113,7 +115,8 @@ class JobFile:
 
     def record(self, folder: RunFolder, *, is_new: bool, is_submitted: bool = False) -> None:
         """Record this launch, and tell a new run's ranks which unfinished trainings they may turn out to be."""
-        if not is_submitted:  # otherwise the next submission compares itself with the record of the last
+        # An allocation leaves the submission's record alone, because the next submission is compared with that.
+        if not is_submitted:
             self.additions.write(folder)
         if self.source is not None:
             slurm_runs.keep_job_file(folder, *self.source)
@@ -128,6 +131,7 @@ class JobFile:
             if run.output_folder:
                 last_writers.setdefault(run.output_folder, run)
 
+        # `why_foreign` rules out a run directory that has another user's files.
         candidates = [
             other_runs.OtherRun(run.job, is_edited=not run.has_other_additions)
             for run in last_writers.values()
@@ -157,6 +161,7 @@ class JobFileRun(StoredRun):
 
     @property
     def state(self) -> str:
+        """The run's state. A run that has ended counts as PENDING while a Slurm job may still continue it."""
         state = super().state
         return JobState.PENDING if state in FINAL and self.standing is not None else state
 
@@ -170,7 +175,7 @@ class JobFileRun(StoredRun):
         record = slurm_record.read(self.folder)
         if record is None or record["restarts"] is not None or read_state(self.folder):
             return False
-        # Slurm need not be asked about a whole array.
+        # An array task's job id is like `123_4`. Testing the task first avoids a query to Slurm for each other task.
         is_of_other_task = record["job"].partition("_")[2] != self.job_file.task
         return is_of_other_task or self.standing is None
 
@@ -203,27 +208,31 @@ class JobFileRun(StoredRun):
     @property
     def has_other_additions(self) -> bool:
         """Whether the run was launched with other arguments, or other values of variables that select a training."""
-        before = self._record
-        if before is None:
+        old_additions = self._record
+        if old_additions is None:
             return False
-        now = self.job_file.additions
+        new_additions = self.job_file.additions
 
-        # Compare only the added words. The record has digests, so `hidden` turns today's words into digests too.
+        # Compare only the added words, as identities with empty settings. The record has digests, so `hidden` turns
+        # today's words into digests too. The result is None if their number differs.
         differences = (
-            Identity("", now.identity.words).hidden(self.folder.job).compare(Identity("", before.identity.words))
+            Identity("", new_additions.identity.words)
+            .hidden(self.folder.job)
+            .compare(Identity("", old_additions.identity.words))
         )
         if differences is None or differences.words:
             return True
 
         # `passed` variables are set on the command line, and `referenced` ones are expanded in the job file.
-        passed = self._changed_variables & (before.passed | now.passed)
+        passed = self._changed_variables & (old_additions.passed | new_additions.passed)
         knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
             passed = runs.mentioned_variables(self.folder, passed)
-        if passed or self._changed_variables & before.referenced & now.referenced:
+        if passed or self._changed_variables & old_additions.referenced & new_additions.referenced:
             return True
 
-        # A shell's variable may have changed by itself. So it counts only if a rank can still recognize the training.
+        # An inherited variable may have changed without the user's intent. So it starts a new run only under Trainer or
+        # Lightning, where that run can still give way to this one.
         return bool(self.output_folder and self._changed_in_shell)
 
     @cached_property
@@ -240,6 +249,7 @@ class JobFileRun(StoredRun):
     def _has_shared_output(self) -> bool:
         """Whether the run is known to save outside its own directory, where a second job might save too."""
         run_checkpoints = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
+        # "another" stands for a new run's directory. A relative `checkpoint.dir` thus gives two different places.
         launch_checkpoints = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
         _, saves = self._used_files()
         return str(run_checkpoints) == str(launch_checkpoints) or any(
@@ -253,6 +263,7 @@ class JobFileRun(StoredRun):
     @cached_property
     def _sources(self) -> dict[str, str]:
         """The digests of the code and settings that the run has read, by path. OUTPUT marks its output folder."""
+        # Rank 0's record is taken for the whole job.
         return sources.read(sources.locate(self.folder.root, 0))
 
     @cached_property
@@ -273,18 +284,19 @@ class JobFileRun(StoredRun):
 
     def _has_replaced_file(self) -> bool:
         """Whether an edit has taken away the name of the run's script, of a settings file or of its output."""
-        before = self._spec
+        old_spec = self._spec
         spec = self.job_file.spec
         # Leave out the words that the job file did not spell out, since no edit can have removed them.
         inserted = self._record.inserted if self._record else frozenset()
-        written = [word for position, word in enumerate(before["run"]) if position not in inserted]
-        old_values = _values([*written, *before["env"].values()])
+        literal_words = [word for position, word in enumerate(old_spec["run"]) if position not in inserted]
+        old_values = _values([*literal_words, *old_spec["env"].values()])
         new_values = _values([*spec.run, *spec.env.values()])
 
         new_paths = {_locate(spec.workdir, value) for value in new_values}
         inputs, saves = self._used_files()
         for value in old_values - new_values:
             path = _locate(spec.workdir, value)
+            # The same path is only spelled differently now, or it is the working directory or a folder above that.
             if path in new_paths or Path(spec.workdir).is_relative_to(path):
                 continue
             is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
@@ -311,6 +323,7 @@ class JobFileRun(StoredRun):
         A script may build its folder from an argument, as in out/lr-0.1. If this errs, a rank will find that out.
         """
         name = self.output_folder.removeprefix(self.job_file.spec.workdir)
+        # The value must not be a piece of a longer number: 0.1 is in `lr-0.1`, but not in `lr-0.15`.
         is_part = re.search(rf"(?<![\d.]){re.escape(value)}(?![a-zA-Z\d.])", name)
         return bool(is_part) and Path(self.output_folder).exists()
 

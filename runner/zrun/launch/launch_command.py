@@ -31,6 +31,7 @@ from zrun.launch.same_command import Command
 from zrun.spec.job import JobSpec
 
 _OF_THE_SHELL: Final = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
+"""A shell changes these variables by itself."""
 
 
 def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation:
@@ -41,6 +42,7 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
     elif "name" in context.options:
         words = [context.options["name"]]
     elif starts_launcher(context.words) and not any(" " in word for word in context.words):
+        # The command is itself a launcher, as in `zrun torchrun train.py`. A word with a space could be a shell script.
         words = []  # the launch has all that matters of a launcher's command line
     else:
         words = context.words
@@ -52,7 +54,8 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
 
 def changed_variables(context: CommandContext, variables: Mapping[str, str]) -> dict[str, str | None]:
     """Return the variables that the command or its launcher has set, and with None, those that it has unset."""
-    # `typed_variables` has the fingerprints of the variables that the command had from its start.
+    # `typed_variables` has a fingerprint of each variable that the command had from its start. The symmetric difference
+    # has those that were added, removed or changed since.
     names = {name for name, _ in env.fingerprints(variables).items() ^ context.typed_variables.items()} - _OF_THE_SHELL
     return {name: variables.get(name) for name in sorted(names) if not name.startswith("ZRUN_")}
 
@@ -65,13 +68,13 @@ def old_digest(spec: JobSpec, context: CommandContext) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchCommand(Command):
-    """One launch of a command.
+    """One launch of a command. The private methods override the steps by which Command chooses a run.
 
     Attributes:
-        described: See `describe`.
+        described: The launch's identity, from `describe`.
         names: The names that its earlier runs may have.
         used: The runs that stand for the command's earlier launches this time. None of them can stand for this one too.
-        old_command: See `old_digest`.
+        old_command: The digest by which old records name the command, from `old_digest`.
 
     """
 
@@ -87,6 +90,7 @@ class LaunchCommand(Command):
         return replace(super()._request(), is_launch=True)
 
     def _runs(self) -> list[PastRun]:
+        """Return the runs that this launch may continue. `see` adds how each compares with the launch."""
         folders = runs.find_runs_where(self.runs_dir, self.names.__contains__)
         return [self.see(folder) for folder in folders if folder.job not in self.used]
 
@@ -102,17 +106,22 @@ class LaunchCommand(Command):
         launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, self.old_command))
         spec = self.spec
         if launch is not None:
+            # The old digest covers the launch's own folder below `checkpoint.dir`, so take that from the run.
             checkpoint = msgspec.structs.replace(spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
             spec = msgspec.structs.replace(spec, checkpoint=checkpoint)
             read_digests = sources.read(sources.locate(folder.root, 0)).values()
             word_differences = old_records.compare_words(launch.words, self.invocation.own_words, read_digests)
         else:  # the run directory is gone, so only the very same words can be recognized
+            # Rebuild the key that such a release would have given the first launch with these words.
             launch = LaunchRecord(0, key=digest([self.old_command, digest(spec.run), 0]))
             word_differences = Differences()
+        # `record.command` is the old digest of all that must be exactly equal.
         if word_differences is None or record.command != digest([[launch.key], *settings_of(spec, env.snapshot())]):
             return None
 
         variables = self.invocation.identity.variables
+        # `changing_variables` were not recorded, because their values looked new. If one of them names a place for
+        # results, that place is taken to have moved.
         changed = old_records.changed_variables(record.variables, folder.job, variables, launch.changing_variables)
         has_moved = word_differences.has_moved or any(
             variables[name].is_place for name in variables.keys() & launch.changing_variables

@@ -38,14 +38,15 @@ def token_wait_s(runs_dir: Path) -> float:
 
 
 def refuse_isolated_pod(runs_dir: Path, first_node: str) -> None:
-    """For a command without a token: raise NotAllowedError in an operator's pod whose runs are on no volume."""
+    """Raise NotAllowedError in a Kubernetes pod whose runs no other pod can read. Call it only without a token."""
+    # A training operator sets PET_NNODES for torchrun. An overlay is the container's own file system, and no volume.
     in_pod = env.get("KUBERNETES_SERVICE_HOST") and env.get("PET_NNODES")
     if in_pod and not _is_address_or_localhost(first_node) and kind_of(runs_dir) == "overlay":
         raise NotAllowedError(f"this pod has no ZRUN_TOKEN, and other pods cannot read {runs_dir}", HINT)
 
 
 def _is_address_or_localhost(host: str) -> bool:
-    """Operators name the first pod. Anything else may be several commands in one container."""
+    """Whether the host is given other than by a pod's name, so that all nodes may be commands in one container."""
     try:
         ip_address(host)
     except ValueError:
@@ -70,11 +71,13 @@ class JoinWatch:
     spec: JobSpec
     timeout_s: float | None
     locked_out: list[str] = field(default_factory=list)
-    """The nodes for which it gave up."""
+    """The nodes without a token, once they have made the first node give up."""
     _began: float = field(default_factory=time.monotonic)
     _hopeless_since: float | None = None
+    """Since when too few nodes remain for the job to start."""
 
     def reason_to_stop(self, client: "Client", now: float) -> str:
+        """Return why the job should be stopped, or "" to keep waiting. `now` is monotonic time."""
         if self.timeout_s and now - self._began > self.timeout_s:
             return f"the other nodes did not join within {self.timeout_s:g} s"
 
@@ -84,6 +87,7 @@ class JoinWatch:
         except ZrunError:
             return ""
 
+        # A node that was refused may have been started again with a token.
         refused -= joined
         if self.spec.nodes_max - len(refused) >= self.spec.nodes_min:
             self._hopeless_since = None
@@ -91,6 +95,7 @@ class JoinWatch:
 
         if self._hopeless_since is None:
             self._hopeless_since = now
+        # Some nodes have neither joined nor been refused. The first node counts even before its own agent has joined.
         awaits_latecomers = len(refused) + max(1, len(joined)) < self.spec.nodes_max
         if awaits_latecomers and now - self._hopeless_since < LATECOMERS_S:
             return ""

@@ -31,7 +31,9 @@ class StoredRun:
 
     @property
     def state(self) -> str:
+        """The run's JobState, or "" if it has none yet."""
         state = read_state(self.folder)
+        # While a run waits in Slurm's queue, it has no process that could record a `zrun stop` in its state.
         was_stopped_in_queue = slurm_record.is_stop_requested(self.folder) and not is_supervised(self.folder)
         if was_stopped_in_queue and state not in {JobState.SUCCEEDED, JobState.FAILED}:
             return JobState.STOPPED
@@ -44,6 +46,7 @@ class StoredRun:
 
     @property
     def address(self) -> str:
+        """The address of the run's coordinator, or "" if it is unknown."""
         return read_address(self.folder) or ""
 
     @property
@@ -52,6 +55,7 @@ class StoredRun:
 
     @property
     def slurm(self) -> SlurmJob | None:
+        """The Slurm job that launched the run last."""
         return runs.read_slurm_job(self.folder)
 
     @property
@@ -60,6 +64,7 @@ class StoredRun:
 
     @property
     def saved_work(self) -> SavedWork:
+        """How sure it is that the run has something to resume from."""
         return runs.find_saved_work(self.folder)
 
     @property
@@ -75,6 +80,7 @@ class StoredRun:
 
     @property
     def match(self) -> Match | None:
+        """How the run's command compares with the launch's."""
         return None
 
     @property
@@ -87,12 +93,15 @@ class StoredRun:
 
     @property
     def refusal(self) -> str:
+        """Why the ranks have refused to continue the run."""
         return ""
 
     @property
     def edited(self) -> list[str]:
+        """The modules and settings files that have changed since the run read them."""
         return []
 
     @property
     def deleted(self) -> list[str]:
+        """The run's output folders that are gone."""
         return []

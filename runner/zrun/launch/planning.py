@@ -26,11 +26,13 @@ from zrun.plan.model_size import ModelContext
 from zrun.spec.job import JobSpec, Plan
 
 _MAX_RUNS: Final = 20
+"""How many of the newest runs are searched for measurements."""
 
 
 def get_plan_inputs(spec: JobSpec) -> Plan:
     """Return the `plan` block, with the world size derived from the job's nodes and ranks."""
     block = spec.plan
+    # `nproc_per_node` may be a word such as `auto`, which only the node itself can turn into a number.
     ranks_per_node = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else block.ranks_per_node
     return replace(
         block,
@@ -40,6 +42,8 @@ def get_plan_inputs(spec: JobSpec) -> Plan:
 
 
 class EarlierRun(TypedDict):
+    """What the run with the id `run` has measured in its first steps. `dtype` is that of its parameters."""
+
     run: str
     global_batch: int
     dtype: str
@@ -49,7 +53,7 @@ class EarlierRun(TypedDict):
 
 
 def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
-    """Return the context in which the model's callable is imported, without launcher variables."""
+    """Return the means to learn the model's size. Without a job, they are the current directory and interpreter."""
     variables, _ = env.without_launchers(env.snapshot())
     if spec is None or runs_dir is None:
         return ModelContext(str(Path.cwd()), default_python(), variables)
@@ -70,7 +74,7 @@ def _checkpoints(spec: JobSpec, folders: list[RunFolder]) -> Iterator[Checkpoint
 
 
 def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
-    """Return the first-step measurements of the newest run that has them."""
+    """Return the first-step measurements of the newest run that has them, as a list of at most one."""
     for folder in folders[:_MAX_RUNS]:
         if (measured := read_verdict(folder)["measured"]) is not None:
             return [{**measured, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
@@ -83,14 +87,17 @@ def earlier_run(context: ModelContext) -> EarlierRun:
 
 
 def with_earlier_run(inputs: Plan, context: ModelContext, origins: dict[str, str]) -> Plan:
-    """Take an unspecified micro-batch and recipe from the job's newest run, or else say that they are assumed."""
+    """Fill in the micro-batch and the *recipe* (the training's precision) from the newest run, if they are not given.
+
+    For each that is not given, this adds to `origins` where the value comes from, or that a default is assumed.
+    """
     earlier = earlier_run(context)
     if inputs.micro_batch is None:
         samples = earlier["global_batch"]
-        micro_batches = (inputs.world or 1) * (inputs.accumulate or 1)
+        micro_batches_per_step = (inputs.world or 1) * (inputs.accumulate or 1)
         origins["micro_batch"] = "assumed to be 1; give --micro-batch"
         if samples > 0:
-            inputs = replace(inputs, micro_batch=math.ceil(samples / micro_batches))
+            inputs = replace(inputs, micro_batch=math.ceil(samples / micro_batches_per_step))
             origins["micro_batch"] = f"from the global batch of {samples:,} samples in run {earlier['run']}"
 
     if inputs.recipe is None:

@@ -20,7 +20,9 @@ from zrun.spec.syntax.problem import Wrong, quoted
 
 ANY_ADDRESS: Final = ("0.0.0.0", "::")  # noqa: S104 - as torchrun's store does; every request needs the token
 ID_LABEL: Final = "rdzv-id"
+"""The job's label that holds `--rdzv-id`, so that a joining node can compare its own with the first node's."""
 DEFAULT_PORTS: Final = {"static": 29500, "c10d": 29400}
+"""torchrun's default port for each backend. With `static`, the user numbers the nodes by `--node-rank`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +33,13 @@ class Rendezvous:
     port: int
     id: str
     node_rank: int | None
-    """None with the c10d backend, where the endpoint's machine comes first."""
+    """None with the c10d backend, where the first node is the machine that `host` names."""
     is_host: bool | None
+    """Whether this machine is the one that `host` names. With None, zrun finds that out."""
     timeout_s: int
+    """How long to wait for the other nodes."""
     last_call_s: int
+    """How long to wait for further nodes, once there are enough to start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,19 +51,22 @@ class Node:
 
 
 def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], None]) -> Rendezvous:
-    """Read the options of a job with up to `nodes` nodes, by torchrun's rules of precedence. Raises Wrong."""
+    """Read the options of a job with up to `nodes` nodes, by torchrun's rules of precedence.
+
+    Calls `ignore(option, reason)` for each option that has no effect. Raises Wrong for an invalid one.
+    """
     backend = options.get("rdzv-backend", "static")
     endpoint = options.get("rdzv-endpoint", "")
-    static = backend == "static"
+    is_static = backend == "static"
     if "standalone" in options:
         raise Wrong(f"--standalone runs on one node, but --nnodes is {nodes}", "keep one of the two")
     if backend not in DEFAULT_PORTS:
         hint = "use --rdzv-backend c10d --rdzv-endpoint FIRST_NODE"
         raise Wrong(f"--rdzv-backend {backend} is not supported: the first node hosts the coordinator", hint)
 
-    if endpoint or not static:
+    if endpoint or not is_static:
         host, port = split_endpoint(endpoint or "localhost", DEFAULT_PORTS[backend])
-        overridden = ("master-addr", "master-port") if static else ("master-addr", "master-port", "node-rank")
+        overridden = ("master-addr", "master-port") if is_static else ("master-addr", "master-port", "node-rank")
         for name in overridden:
             if name in options:
                 ignore(f"--{name}", "as under torchrun, the --rdzv options take precedence")
@@ -68,14 +76,15 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
     if not host or not port:
         raise Wrong(f"other nodes cannot find {host}:{port}", "give the first node's address and a fixed port")
 
+    # The value is like `join_timeout=60,is_host=1`. Each key that is used is popped, and the rest are reported below.
     pairs = (pair.partition("=") for pair in options.get("rdzv-conf", "").split(",") if pair.strip())
     conf = {key.strip(): value.strip() for key, _, value in pairs}
-    timeout = conf.pop("timeout", "900") if static else conf.pop("join_timeout", "600")
+    timeout = conf.pop("timeout", "900") if is_static else conf.pop("join_timeout", "600")
     rendezvous = Rendezvous(
         host=host,
         port=port,
-        id=options.get("rdzv-id", "none") if not static else "",
-        node_rank=read_integer("--node-rank", options.get("node-rank", "0"), nodes - 1) if static else None,
+        id=options.get("rdzv-id", "none") if not is_static else "",
+        node_rank=read_integer("--node-rank", options.get("node-rank", "0"), nodes - 1) if is_static else None,
         is_host=conf.pop("is_host").lower() in ("1", "true", "t", "yes", "y") if "is_host" in conf else None,
         timeout_s=read_integer("--rdzv-conf", timeout),
         last_call_s=read_integer("--rdzv-conf", conf.pop("last_call_timeout", "30")),
@@ -129,6 +138,7 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
     with socket.socket(socket.AF_UNIX) as claim:
         for number in itertools.count(0 if is_host else 1):
             try:
+                # The leading NUL makes the name abstract: it has no file, and is free again when the process ends.
                 claim.bind(f"\0zrun-node-{key}-{number}")
                 break
             except OSError as error:
@@ -144,6 +154,7 @@ def listen_address(rendezvous: Rendezvous) -> str:
     """
     any_ipv4, any_ipv6 = ANY_ADDRESS
     resolved = resolve(rendezvous.host)
+    # IPv4 addresses come first, so this chooses IPv6 only for a host that has nothing else.
     address = any_ipv6 if resolved and ":" in resolved[0] else any_ipv4
     try:
         _try_bind(address, rendezvous.port)
@@ -166,6 +177,7 @@ def local_addresses(host: str) -> list[str]:
     addresses = []
     for address in resolve(host):
         with suppress(OSError):  # another machine's
+            # Binding, here to any free port, works only with one of this machine's own addresses.
             _try_bind(address, 0)
             addresses.append(address)
     return addresses

@@ -13,13 +13,16 @@ from zrun.formats.checkpoint.manifest import Manifest, scan
 from zrun.spec.job import spec_from_dict
 
 MAX_SKIPPED: Final = 5000
-"""Per job. The ranks get the list in one environment variable, which Linux limits to 128 KiB."""
+"""How many batches a job may skip. The ranks get the list in one variable, which Linux limits to 128 KiB."""
 _RANGE: Final = re.compile(r"([0-9]{1,15})(?:-([0-9]{1,15}))?")
 _LISTED: Final = 20
 
 
 def rollback_options(target: Target, step: int | None, skip: str | None) -> dict[str, Any]:
-    """Return the options for the job's `resume` command, which are empty without `step`. Raises ZrunError."""
+    """Return the options for the job's `resume` command, which are empty without `step`. Raises ZrunError.
+
+    `--step 100 --skip-batches 103-104` normally gives {"step": 100, "skip": [103, 104]}; see `_ordinals`.
+    """
     if step is None:
         if skip is not None:
             raise UsageError("--skip-batches needs --step", "name the checkpoint from before those batches")
@@ -30,6 +33,7 @@ def rollback_options(target: Target, step: int | None, skip: str | None) -> dict
 
 
 def _parse_range(text: str, step: int) -> range:
+    """Parse `FIRST-LAST` or a single step. Both ends are included, and must follow the checkpoint's `step`."""
     match = _RANGE.fullmatch(text)
     if match is None or int(match[1]) > int(match[2] or match[1]):
         raise UsageError(f"--skip-batches {text!r} is not a range of steps", "write FIRST-LAST, for example 1200-1250")
@@ -53,6 +57,7 @@ def _find_checkpoint(target: Target, step: int) -> Manifest:
     except OSError as error:
         raise ZrunError(f"cannot list the checkpoints in {directory}: {error}") from error
 
+    # The directory may hold other jobs' checkpoints. One without a readable manifest could be this job's.
     own_checkpoints = [
         checkpoint for checkpoint in checkpoints if checkpoint.manifest is None or checkpoint.manifest.job == target.job
     ]
@@ -87,6 +92,7 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
     cursor = manifest.cursor
     position = manifest.values.get("progress", {}).get("run_state", {}).get("position")
     is_framework = not cursor and isinstance(position, dict) and "epoch" in position
+    # The cursor has `data` for zrun's Loader, and `dataloader` for the script's own.
     if not is_framework and "data" not in cursor and "dataloader" not in cursor:
         raise UsageError(
             f"zrun cannot skip batches of {target.job}, because it does not read the job's data",
@@ -95,16 +101,17 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
 
     verdict = target.read_verdict()
     # The batches that are skipped already: inherited with the checkpoint, after faults, and by `--skip-batches`.
-    lists = (cursor.get("inherited"), verdict["quarantined"], verdict["skipped_on_request"])
-    skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}
+    skip_lists = (cursor.get("inherited"), verdict["quarantined"], verdict["skipped_on_request"])
+    skipped = {ordinal_of(name) for names in skip_lists for name in batches_among(names or ())}
     if len(skipped) + len(steps) > MAX_SKIPPED:
         raise UsageError(f"a job can skip at most {MAX_SKIPPED} batches, not {len(skipped) + len(steps)}")
     if is_framework:  # Trainer and Lightning count a skipped step, so the numbers never shift
         return list(steps)
 
+    # Count on from the checkpoint by one batch for each step, and by one more for each skipped batch on the way.
     saved_ordinal = cursor.get("ordinal", manifest.step)
-    first = saved_ordinal + steps.start - manifest.step
+    first_ordinal = saved_ordinal + steps.start - manifest.step
     for ordinal in sorted(skipped):
-        if saved_ordinal < ordinal <= first:
-            first += 1
-    return list(islice((ordinal for ordinal in count(first) if ordinal not in skipped), len(steps)))
+        if saved_ordinal < ordinal <= first_ordinal:
+            first_ordinal += 1
+    return list(islice((ordinal for ordinal in count(first_ordinal) if ordinal not in skipped), len(steps)))

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from zrun.spec.job import Checkpoint
 
 ONCE_FILE: Final = "launched-for"
+"""The file in a run directory that holds the key of `zrun launch --once KEY`."""
 _STORE_WAIT_S: Final = 120.0
 
 
@@ -61,28 +62,38 @@ def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFol
 
 
 def find_saved_work(folder: RunFolder) -> SavedWork:
-    """Tell what continuing a run can count on. Its verdict knows that, unless zrun was killed or is older."""
+    """Tell whether a run has saved work to continue from.
+
+    The answer is CERTAIN, NONE, IF_LOADED (the script has a checkpoint, but may not load it), or IN_LAUNCHES (the run
+    is a command whose launches have runs of their own).
+
+    The verdict's resume point has the `source` of the state, or the `obstacle` to a resume. It may be missing or out of
+    date if zrun was killed, or if an older release wrote the verdict.
+    """
     verdict = read_verdict(folder)
-    point = verdict["resume_point"]
+    resume_point = verdict["resume_point"]
     script_checkpoint = verdict["script_checkpoint"]
-    is_settled = point is not None and point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
+    # Look for zrun's own checkpoints, unless a final verdict says that the resume does not use them.
+    is_settled = resume_point is not None and resume_point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
     if not is_settled and _has_checkpoint(folder):
         return SavedWork.CERTAIN
     if not script_checkpoint and read_launches(folder):
         return SavedWork.IN_LAUNCHES
-    if verdict["state"] not in FINAL and not (point or script_checkpoint) and _has_script_saved(folder):
+    if verdict["state"] not in FINAL and not (resume_point or script_checkpoint) and _has_script_saved(folder):
         return SavedWork.IF_LOADED  # zrun was killed, as at the loss of its node
 
-    if point is None:
+    if resume_point is None:
         return SavedWork.CERTAIN if script_checkpoint and script_checkpoint["use"] != "ignored" else SavedWork.NONE
-    if point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
+    # With these obstacles the script has a checkpoint, but zrun cannot make it load that.
+    if resume_point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
         return SavedWork.IF_LOADED
-    return SavedWork.CERTAIN if point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
+    return SavedWork.CERTAIN if resume_point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
 
 
 def _has_script_saved(folder: RunFolder) -> bool:
-    """Whether the run's ledger knows a checkpoint of the script's own that still exists."""
+    """Whether the *ledger*, zrun's log of the script's saves, lists a checkpoint that still exists."""
     with suppress(OSError):
+        # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.
         files = history.replay(Ledger(folder.node(""), 0, 0).read())
         return any(file.kind is Kind.STATE and path.exists() for path, file in files.items())
     return False
@@ -91,12 +102,14 @@ def _has_script_saved(folder: RunFolder) -> bool:
 def _has_checkpoint(folder: RunFolder) -> bool:
     """Whether the run has one of zrun's own checkpoints to resume from. In doubt, as with an object store, it has."""
     settings = read_spec(folder)["checkpoint"]
+    # Any other value is the path of a checkpoint to start from.
     if settings["resume"] not in {"auto", "never"}:
         return True
     directory = parse_location(settings["dir"], folder.root)
     if isinstance(directory, ObjectPath):
         return True
     try:
+        # A finished draft has all its files and lacks only the commit, which any process can make up for.
         return manifest.newest_complete(directory) is not None or bool(drafts.find_finished(directory, folder.job))
     except OSError:
         return True
@@ -104,8 +117,10 @@ def _has_checkpoint(folder: RunFolder) -> bool:
 
 def edited_sources(folder: RunFolder) -> list[str]:
     """List the modules and settings files that differ from those that the run has read."""
+    # Rank 0 has recorded a digest of each file that it read.
     recorded = sources.read(sources.locate(folder.root, 0))
     edited = sources.edited(recorded, sources.digests(recorded))
+    # A file that a rank has written itself is marked as a result. Its change is no edit.
     return [file for file in edited if not folder.result_mark(file).exists()]
 
 
@@ -121,7 +136,8 @@ def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
 def was_killed_by_slurm(folder: RunFolder) -> bool:
     """Whether Slurm has ended the allocation of the run's last launch, or requeued it.
 
-    That matters after a verdict too. A node that was lost just before it would otherwise keep its place in the job.
+    All its processes are then known to be gone. That matters even for a run with a verdict, because a node that was
+    lost just before the verdict would otherwise keep its place in the job.
     """
     last_job = read_slurm_job(folder)
     if last_job is None:
@@ -151,14 +167,15 @@ def write_once_key(folder: RunFolder, key: str) -> None:
 
 
 def make_folder(runs: Path, name: str, job: str = "") -> RunFolder:
-    """Create a run directory and its token. Raises UsageError on failure.
+    """Create a run directory with its access token, under a new id or the given `job`. Raises UsageError on failure.
 
-    With `job`, the directory may exist: a node that does not share it keeps its logs there.
+    With `job`, the directory may exist already, because a node without shared storage keeps that job's logs there.
     """
     folder = RunFolder(runs / (job or new_job_id(name)))
     try:
         _make_runs_folder(runs)
         folder.root.mkdir(mode=0o700, exist_ok=bool(job))
+        # This adds a .gitignore, so that the token is never committed.
         private_files.make_unversioned_folder(folder.root)
         atomic_files.write_bytes(folder.token, secrets.token_hex(32).encode() + b"\n")
     except OSError as error:
@@ -235,8 +252,10 @@ def check_checkpoints(
     """
     directory = parse_location(checkpoint.dir)
     if isinstance(directory, Path) and not directory.is_absolute():
+        # A relative path lies inside the run's own directory, where no other run saves.
         return
 
+    # *Foreign* checkpoints are those of other runs. A `resume` other than these two words is a path.
     allows_foreign = fresh or checkpoint.resume not in {"auto", "never"}
     # A store is scanned in any case, because that also checks the access to it.
     if isinstance(directory, ObjectPath):
@@ -256,10 +275,10 @@ def check_checkpoints(
             f"checkpoint.dir {directory} holds checkpoints of {', '.join(other_names)}, not of {name}", alternatives
         )
     if foreign and checkpoint.resume == "auto":
-        newest = max(foreign, key=lambda save: str(save["saved_at"]))["job"]
-        advice = advise(newest) if advise else f"resume that run with `zrun resume {newest}`"
+        newest_job = max(foreign, key=lambda save: str(save["saved_at"]))["job"]
+        advice = advise(newest_job) if advise else f"resume that run with `zrun resume {newest_job}`"
         raise UsageError(
-            f"checkpoint.dir {directory} holds checkpoints of {newest}, another run of {name}",
+            f"checkpoint.dir {directory} holds checkpoints of {newest_job}, another run of {name}",
             ", or ".join(filter(None, (advice, alternatives))),
         )
 
@@ -305,4 +324,5 @@ def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[st
     answer = parse_result(probe.stdout, probe.stderr)
     if "error" in answer:
         raise UsageError(f"checkpoint.dir {place}: {answer['error']}", str(answer["hint"]))
+    # `made` is the probe's result.
     return list(answer["made"])

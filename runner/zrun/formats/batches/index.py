@@ -22,7 +22,9 @@ class DataFacts:
     """The parameters that determine a run's batches. Stored in each manifest and in the run's `data.json`."""
 
     kind: Literal["samples", "shards", "sampler", "stream"]
+    """What gives the order: a dataset's indices, its shards, the script's own sampler, or a stream without indices."""
     fingerprint: str
+    """Identifies the data. It goes into the digest in each batch's id."""
     seed: int
     global_batch: int
     drop_last: bool
@@ -78,7 +80,7 @@ class BatchIndex:
         return self.named(span.epoch, ordinal, self.indices_in(span))
 
     def named(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
-        """Like `name`, for a batch whose epoch and samples are known."""
+        """Return the id of a batch whose epoch and samples are known already."""
         return BatchId(epoch, ordinal, batch_digest(self.facts.fingerprint, self.facts.seed, indices))
 
 
@@ -100,13 +102,13 @@ def make_order(facts: DataFacts) -> Epochs | None:
 
 def skipped_before(ordinal: int, skip: Iterable[str]) -> int:
     """Count the skipped batches before `ordinal`."""
-    return sum(left_out < ordinal for left_out in set(map(ordinal_of, skip)))
+    return sum(skipped_ordinal < ordinal for skipped_ordinal in set(map(ordinal_of, skip)))
 
 
 def ordinal_of_step(step: int, skip: Iterable[str]) -> int:
-    """Return the ordinal of a step's batch. Skipping leaves a gap in ordinals, but not in steps."""
+    """Return the ordinal of a step's batch, given the ids in `skip`. If batch 3 is skipped, step 3 gets batch 4."""
     ordinal = step
-    for left_out in sorted(set(map(ordinal_of, skip))):
-        if left_out <= ordinal:
+    for skipped_ordinal in sorted(set(map(ordinal_of, skip))):
+        if skipped_ordinal <= ordinal:
             ordinal += 1
     return ordinal

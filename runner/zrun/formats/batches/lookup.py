@@ -38,6 +38,7 @@ def look_up(
             raise
         facts = None
 
+    # An id of the form `b-...` has no ordinal to compute from, so only the records can answer.
     if facts is None or names_content(batch or ""):
         return _describe_recorded(run, skip, step, batch)
     if step is None and batch is None:
@@ -55,6 +56,7 @@ def _recorded_attempts(run: RunFolder) -> list[int]:
 
 
 def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
+    """Yield each rank with its record of one attempt. A record is stored as several numbered files, its segments."""
     segments: dict[int, list[Path]] = {}
     for rank, number in list_segments(folder):
         segments.setdefault(rank, []).append(segment_path(folder, rank, number))
@@ -80,10 +82,13 @@ def _name_query(step: int | None, batch: str | None) -> str:
 
 
 def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
-    """Describe the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which.
+    """Describe a step's batches, or the batch with an id, from the newest attempt that has them on record.
 
-    A stream has no indices, so a rank's `stream_batches` has the numbers of its batches in the loader's pass.
-    For a step, `earlier` has the attempts in which it got other batches. For an id, `uses` has every step that got it.
+    In the result, `samples` has the samples of all ranks, and `ranks` has each rank's share. A stream has no indices,
+    so its shares have `stream_batches`, the batches' numbers in the loader's pass.
+
+    If a step was asked for, `earlier` lists the attempts in which that step got other batches. If an id was asked for,
+    `uses` lists every step that trained on that batch.
     """
     if batch is not None:
         _parse_id(batch)  # raises for a malformed id
@@ -96,15 +101,16 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         shares: list[dict[str, Any]] = []
         for rank, record in _rank_records(run.batch_records(attempt)):
             if step is None and batch is None:
+                # Nothing was asked for. The last step of the first record that has one is used for all further records.
                 step = max(record.steps, default=None)
-            names = [batch] if batch is not None else record.steps.get(step or 0, [])
-            for name in names:
-                share = _describe_share(rank, record, name)
+            batch_ids = [batch] if batch is not None else record.steps.get(step or 0, [])
+            for batch_id in batch_ids:
+                share = _describe_share(rank, record, batch_id)
                 if share is None:
                     continue
                 shares.append(share)
                 if batch is not None:
-                    uses |= {(attempt, used) for used in record.steps_of(name)}
+                    uses |= {(attempt, used_step) for used_step in record.steps_of(batch_id)}
 
         # An attempt adds nothing if a newer one has read the same.
         is_repetition = any(all(share in version["ranks"] for share in shares) for version in versions)
@@ -119,12 +125,12 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
 
     newest = versions[0]
     first_batch = versions[0]["ranks"][0]["batch"]
-    position = None if names_content(first_batch) else _parse_id(first_batch)
-    step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
+    parsed_id = None if names_content(first_batch) else _parse_id(first_batch)
+    step = step or max((used_step for attempt, used_step in uses if attempt == newest["attempt"]), default=None)
     return {
         "batch": first_batch,
-        "epoch": position.epoch if position else None,
-        "ordinal": position.ordinal if position else None,
+        "epoch": parsed_id.epoch if parsed_id else None,
+        "ordinal": parsed_id.ordinal if parsed_id else None,
         "skipped": first_batch in skip,
         "step": None if first_batch in skip else step,
         "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
@@ -133,7 +139,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         "data": {"kind": "recorded", "skip": sorted(skip)},
         **newest,
         "earlier": versions[1:] if batch is None else [],
-        "uses": [{"attempt": attempt, "step": used} for attempt, used in sorted(uses)],
+        "uses": [{"attempt": attempt, "step": used_step} for attempt, used_step in sorted(uses)],
     }
 
 
@@ -167,6 +173,7 @@ def _read_json(path: Path) -> Any:
 
 
 def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
+    """Return the stored DataFacts of the newest checkpoint with a readable manifest, or None."""
     try:
         listing = manifest.scan(checkpoints, tensors=False)
     except OSError:
@@ -182,6 +189,7 @@ def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, b
 
     Raises UsageError if the id is not from this run, or if the order comes from a custom sampler.
     """
+    # `skip` may also name single samples, which do not shift the ordinals.
     left_out = {*facts.skip, *batches_among(skip)}
     requested_id = _parse_id(batch) if batch is not None else None
     ordinal = requested_id.ordinal if requested_id is not None else ordinal_of_step(step or 1, left_out)
@@ -189,20 +197,21 @@ def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, b
         raise UsageError("steps and batches count from 1")
 
     batches = BatchIndex(facts)
-    name = batches.name(ordinal)
-    if requested_id is not None and requested_id != name:
-        raise UsageError(f"{batch} is not a batch of this run: its batch {ordinal} is {name}")
+    batch_id = batches.name(ordinal)
+    if requested_id is not None and requested_id != batch_id:
+        raise UsageError(f"{batch} is not a batch of this run: its batch {ordinal} is {batch_id}")
 
-    skipped = name.is_in(left_out)
+    skipped = batch_id.is_in(left_out)
     span = batches.span(ordinal)
     return {
-        "batch": str(name),
+        "batch": str(batch_id),
         "epoch": span.epoch,
         "ordinal": ordinal,
         "skipped": skipped,
         "step": None if skipped else ordinal - skipped_before(ordinal, left_out),
         "samples": batches.indices(ordinal),
         "samples_are": "positions in the epoch's stream" if facts.kind == "stream" else "indices of the dataset",
+        # Until a stream's epoch has ended, zrun cannot know whether it has all of these positions.
         "known_end": facts.kind != "stream" or span.epoch < len(facts.ended),
     }
 

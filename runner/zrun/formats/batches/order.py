@@ -21,7 +21,7 @@ _ROUNDS: Final = 4  # of two half-rounds each
 
 
 def _mix(half: Any, key: int) -> Any:
-    """A keyed hash of a half, the same for an int and for a tensor of them."""
+    """Hash one half of a position's bits to 32 bits. It uses only operators, so `half` may be an int or a tensor."""
     half = ((half ^ key) * _ODD) & _MASK
     half = ((half ^ (half >> 16)) * _ODD) & _MASK
     return half ^ (half >> 16)
@@ -40,6 +40,7 @@ class Order:
         self._right_mask = (1 << self._right_bits) - 1
         digest = hashlib.sha256(f"zrun order\0{seed}\0{epoch}".encode()).digest()
         self._keys = struct.unpack("<8I", digest)
+        """Eight keys of 32 bits, one for each half-round."""
 
     def permute(self, place: Any) -> Any:
         """Apply the network once to an int or a tensor. The result may be `size` or more."""
@@ -106,6 +107,7 @@ class ShardOrder:
     def __init__(self, lengths: Sequence[int], seed: int, *, shuffle: bool) -> None:
         self._lengths = lengths
         self._first = [0, *accumulate(lengths)]
+        """The number of each shard's first sample, followed by the total."""
         self.size = self._first[-1]
         self._seed = seed
         self._shuffle = shuffle
@@ -123,11 +125,12 @@ class ShardOrder:
             self._visits = (epoch, shards, [0, *accumulate(self._lengths[shard] for shard in shards)])
         _, shards, starts = self._visits
 
+        # Take consecutive samples from one shard at a time. `visit` is that shard's index in the epoch's order.
         samples: list[int] = []
         while len(samples) < count:
-            place = start + len(samples)
-            visit = bisect_right(starts, place) - 1
-            first = self._first[shards[visit]] + place - starts[visit]
-            run_length = min(count - len(samples), starts[visit + 1] - place)
-            samples.extend(range(first, first + run_length))
+            position = start + len(samples)
+            visit = bisect_right(starts, position) - 1
+            first_sample = self._first[shards[visit]] + position - starts[visit]
+            run_length = min(count - len(samples), starts[visit + 1] - position)
+            samples.extend(range(first_sample, first_sample + run_length))
         return samples

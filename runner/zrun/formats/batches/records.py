@@ -40,7 +40,7 @@ class StreamBatch(NamedTuple):
     number: int
     """Its position in the loader's pass, from 1."""
     digest: int | None
-    """Of a sample of its content. None if that was not read."""
+    """A digest of a part of the batch's content, or None if the content was not read."""
 
 
 def describe_stream_batches(numbers: list[int]) -> str:
@@ -73,6 +73,7 @@ class RecordWriter:
         self._rank = rank
         self._number = self._size = 0
         self._file = KeptFile()
+        """The open segment. A KeptFile notices if the script has closed its descriptor, and it is then opened again."""
         self._may_stall = may_stall
         self._storage: StorageThread | None = None
 
@@ -86,7 +87,11 @@ class RecordWriter:
         step: int = 0,
         of: str = "",
     ) -> None:
-        """Record a batch. `samples`, and the pass that the batch is `of`, are lists that are already in JSON."""
+        """Append a line about the batch with this id. The module's docstring explains the keys.
+
+        `of` is stored as `pass`. It and `samples` are lists that the caller has already encoded as JSON.
+        """
+        # `_write_line` adds the closing brace.
         line = f'{{"batch":"{batch}"'
         if step:
             line += f',"step":{step}'
@@ -147,8 +152,9 @@ class RankRecord:
 
     def __init__(self, segments: list[Path]) -> None:
         self._contents: dict[str, dict[str, Any]] = {}
+        """For each batch's id, a dict with one key: `parts`, `samples` or `stream`."""
         self.steps: dict[int, list[str]] = {}
-        """The batches that each step used. One that is part of a later one is left out."""
+        """The ids of each step's batches. In the module's example, this is {7: ["AB"]}, because A is part of AB."""
         self.passes: dict[int, list[int]] = {}
         """The `pass` of each step: [number of the pass, length of the dataset, world size], or [] if unknown."""
         for path in segments:
@@ -178,11 +184,11 @@ class RankRecord:
             self._contents[batch] = {"stream": [StreamBatch(int(number), digest)]}
 
         if isinstance(step := line.get("step"), int):
-            used = self.steps.setdefault(step, [])
+            step_batches = self.steps.setdefault(step, [])
             # A batch that extends the step's previous one takes its place.
-            if parts and used[-1:] == parts[:1]:
-                used.pop()
-            used.append(batch)
+            if parts and step_batches[-1:] == parts[:1]:
+                step_batches.pop()
+            step_batches.append(batch)
             self.passes[step] = line.get("pass", [])
 
     def used_in(self, step: int) -> list[str]:
@@ -195,7 +201,7 @@ class RankRecord:
         return [str(part.digest) for part in parts if part.digest is not None]
 
     def samples(self, batch: str) -> list[Any] | None:
-        """Return None unless all of the batch is on record. A stream's batch has no samples that zrun can name."""
+        """Return the batch's indices, or None unless all of it is on record. A stream's batch gives an empty list."""
         return self._collect(batch, "samples")
 
     def stream_batches(self, batch: str) -> list[StreamBatch]:
@@ -206,6 +212,7 @@ class RankRecord:
         """Gather the lists under `key` from a batch and its parts, in order. Return None if a part is missing."""
         entries: list[Any] = []
         waiting = [batch]
+        # The constant serves only as a generous limit on the number of parts.
         for _ in range(SEGMENT_BYTES):  # a damaged record may have a cycle
             if not waiting:
                 return entries
@@ -221,15 +228,16 @@ class RankRecord:
         for name, content in self._contents.items():  # a part precedes the line that names it
             if not containing.isdisjoint(content.get("parts", ())):
                 containing.add(name)
-        return [step for step, used in self.steps.items() if not containing.isdisjoint(used)]
+        return [step for step, step_batches in self.steps.items() if not containing.isdisjoint(step_batches)]
 
 
 def may_be_same_samples(before: list[str], now: list[str]) -> bool:
     """Return whether a step that follows a resume may have used the samples that it had `before`.
 
-    The batches that the script has read and skipped come first in its record, and a prefetcher's next ones last.
+    The record `now` may have more than the step has trained on. It begins with any batches that the script has read and
+    skipped, and ends with any that a prefetcher has read ahead. So [3, 4] before agrees with [1, 2, 3, 4, 5, 6] now.
 
-    So [3, 4] before agrees with [1, 2, 3, 4, 5, 6] now. Only the end of `now` is searched, as much as three steps have.
+    Only the last three steps' worth of `now` is searched.
     """
     # As text with spaces around each sample, `in` tests whether one list is a contiguous part of the other.
     earlier = f" {' '.join(before)} "

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 Sizes = tuple[int, ...]
+"""One number for each axis of a tensor."""
 
 
 class Piece(NamedTuple):
@@ -38,7 +39,7 @@ class Run(NamedTuple):
     shape: Sizes
 
     def piece(self, index: int) -> Piece:
-        offsets = tuple(at + index * step for at, step in zip(self.offsets, self.steps, strict=True))
+        offsets = tuple(offset + index * step for offset, step in zip(self.offsets, self.steps, strict=True))
         return Piece(self.rank + index * self.rank_step, offsets, self.shape)
 
     def of_rank(self, rank: int) -> range:
@@ -46,11 +47,14 @@ class Run(NamedTuple):
         return _between(range(self.length), self.rank, self.rank_step, rank, rank)
 
     def overlapping(self, offsets: Sizes, shape: Sizes) -> range:
-        """The indices of the pieces that have an element in common with this part."""
+        """Return the indices of the pieces that overlap the part of the tensor at `offsets` with this `shape`."""
+        # Begin with all pieces, or with none if either shape is empty. Each axis then narrows the range.
         indices = range(0 if 0 in shape or 0 in self.shape else self.length)
-        for first, step, size, at, length in zip(self.offsets, self.steps, self.shape, offsets, shape, strict=True):
+        for first_start, step, piece_size, part_start, part_size in zip(
+            self.offsets, self.steps, self.shape, offsets, shape, strict=True
+        ):
             # On this axis, a piece overlaps the part if it starts between these two offsets.
-            indices = _between(indices, first, step, at - size + 1, at + length - 1)
+            indices = _between(indices, first_start, step, part_start - piece_size + 1, part_start + part_size - 1)
         return indices
 
 
@@ -64,10 +68,12 @@ class Listing(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """`shared` lists each tensor's common copy. `per_rank` lists those of the ranks whose copy differs from it."""
+    """The tensors of a checkpoint by name, and their layouts."""
 
     shared: dict[str, Listing]
+    """Each tensor's *common copy*, which is stored once for all ranks, whole or in pieces."""
     per_rank: dict[str, list[Listing]]
+    """The *own copies* of ranks whose values differ from the common copy, as batch-norm statistics do."""
     layouts: list[list[Run]]
     _overlaps: dict[tuple[int, Sizes, Sizes], list[Piece]] = field(default_factory=dict, compare=False, repr=False)
     """The cached answers of `overlapping`."""
@@ -77,10 +83,11 @@ class Catalog:
 
     @classmethod
     def from_json(cls, value: Any) -> "Catalog":
-        """Raises ValueError, KeyError, TypeError or AttributeError for anything else."""
+        """Parse the result of `to_json`. Raises ValueError, KeyError, TypeError or AttributeError if malformed."""
         catalog = cls(
             {name: Listing(*listing) for name, listing in value["shared"].items()},
             {name: [Listing(*listing) for listing in listings] for name, listings in value["per_rank"].items()},
+            # A run is three numbers and three tuples, which JSON has turned into lists.
             [[Run(*run[:3], *map(tuple, run[3:])) for run in runs] for runs in value["layouts"]],
         )
         listings = [*catalog.shared.values(), *(listing for copies in catalog.per_rank.values() for listing in copies)]
@@ -107,7 +114,7 @@ class Catalog:
 
 
 def find_runs(pieces: Sequence[Piece]) -> list[Run]:
-    """Describe pieces by few runs. On a 2D mesh, the best order depends on which axis each dimension splits."""
+    """Describe pieces by few runs. Two sort orders are tried, because on a 2D mesh either may give fewer."""
     by_first_axis = sorted(pieces, key=lambda piece: (piece.shape, piece.offsets, piece.rank))
     by_last_axis = sorted(pieces, key=lambda piece: (piece.shape, piece.offsets[::-1], piece.rank))
     return min(_runs(by_first_axis), _runs(by_last_axis), key=len)
@@ -120,11 +127,13 @@ def _runs(pieces: Sequence[Piece]) -> list[Run]:
         if runs and runs[-1].shape == piece.shape:
             run = runs[-1]
             if run.length == 1:
-                steps = tuple(at - first for at, first in zip(piece.offsets, run.offsets, strict=True))
+                steps = tuple(offset - first for offset, first in zip(piece.offsets, run.offsets, strict=True))
                 run = run._replace(rank_step=piece.rank - run.rank, steps=steps)
+            # If this is the piece that the run predicts next, the run grows by one.
             if run.piece(run.length) == piece:
                 runs[-1] = Run(run.length + 1, *run[1:])
                 continue
+        # Begin a run of length 1, whose steps are 0 for now.
         runs.append(Run(1, piece.rank, 0, piece.offsets, (0,) * len(piece.offsets), piece.shape))
     return runs
 

@@ -30,12 +30,14 @@ class Hasher(Protocol):
 
 
 class _CrcHasher:
-    """The `crc32-4m` hash. `update` accepts pieces of any size."""
+    """The `crc32-4m` hash. `update` accepts data of any size, and cuts it at the boundaries of the pieces."""
 
     crc32: ClassVar[Crc32] = zlib.crc32
 
     def __init__(self) -> None:
         self.sums = bytearray()
+        """The CRCs of the finished pieces, four bytes each."""
+        # `crc` is that of the unfinished piece, and `size` counts all bytes so far.
         self.crc = self.size = 0
 
     def update(self, data: memoryview, /) -> None:
@@ -111,8 +113,12 @@ class SplitCheck:
     def __init__(self, wanted: str, size: int, min_part: int) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
         pieces_per_part = (min_part + _PIECE - 1) // _PIECE
-        step = pieces_per_part * _PIECE if algorithm == _LARGE else size + 1
-        self.parts = [Part(at, min(at + step, size), start(algorithm)) for at in range(0, max(size, 1), step)]
+        part_bytes = pieces_per_part * _PIECE if algorithm == _LARGE else size + 1
+        # Even empty data gets one part.
+        self.parts = [
+            Part(offset, min(offset + part_bytes, size), start(algorithm))
+            for offset in range(0, max(size, 1), part_bytes)
+        ]
 
     def passed(self) -> bool:
         if len(self.parts) == 1:

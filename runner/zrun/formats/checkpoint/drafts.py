@@ -46,13 +46,18 @@ from zrun.formats.checkpoint.manifest import (
 FORMAT: Final = 1
 _TEMPORARY: Final = ".tmp"
 _FOLDER: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)\.0(?:\.tmp)?")
+"""A draft's name. The groups are its step and its attempt."""
 _LAYOUT: Final = re.compile(r"layout-([0-9a-f]+)\.json")
 _PART: Final = re.compile(r"rank-\d+\.(?P<token>[0-9a-f]+)\.(?P<suffix>json|safetensors)")
+"""The name of a rank's tensor file, or of its receipt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """`id` is a digest of which shard goes into which rank's file. Only the files of one layout fit together."""
+    """The plan of a checkpoint: its manifest without the files, and the `ranks` that must each supply a file.
+
+    `id` is a digest of which shard goes into which rank's file. Only the files of one layout fit together.
+    """
 
     id: str
     manifest: Manifest
@@ -61,11 +66,12 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A complete file of the layout with this id, and the frozen tensors that it omits."""
+    """Says that `file` is complete. `layout` is the id of the layout for which it was written."""
 
     layout: str
     file: ShardFile
     omitted: Omitted
+    """The size and the sources of the frozen tensors of which the file has only digests."""
 
 
 class Draft:
@@ -78,6 +84,7 @@ class Draft:
         self.folder = folder
         self._store = get_storage(folder)
         self._records: dict[str, dict[str, Any]] = {}
+        """The layouts and receipts that have been read, by file name."""
 
     @classmethod
     def of_snapshot(cls, directory: StoragePath, attempt: int, step: int, *, by_manifest: bool) -> "Draft":
@@ -152,10 +159,12 @@ class Draft:
         path = self.folder / MANIFEST
         text = manifest.to_json().encode()
         try:
+            # This returns False on storage that cannot rule out that another writer created the file at the same time.
             is_exclusive = self._store.create(path, text)
         except FileExistsError:
             is_exclusive = False
             try:
+                # The existing manifest is read only to test that it is whole.
                 read_outline(self.folder, tensors=False)
             except (CheckpointError, UnicodeDecodeError):  # without hard links, a kill can leave half of it
                 self._store.write(path, text)
@@ -168,14 +177,16 @@ class Draft:
         return is_exclusive
 
     def _give_final_name(self, step: int) -> StoragePath:
+        """Rename a `.tmp` folder, and return the checkpoint's path. A draft that is committed in place stays."""
         folder = self.folder
         if not isinstance(folder, Path) or folder.suffix != _TEMPORARY:
             return folder
 
         final = folder.with_name(folder_name(step))
         if self._store.exists(final):
-            # It is an invalid checkpoint of this step, or this very draft, which another process has just committed.
-            # Nothing tells the two apart atomically, so it is left to the retention policy.
+            # The existing folder is an invalid checkpoint of this step, or this very draft, which another process has
+            # just committed. Nothing tells the two apart atomically. So that folder is left to the retention policy,
+            # and the draft only loses its `.tmp`.
             final = folder.with_suffix("")
         if not moves.try_rename(folder, final):
             return _move_by_file(folder)
@@ -183,7 +194,7 @@ class Draft:
         return final
 
     def remove_if_only_of(self, tokens: set[str]) -> None:
-        """Delete the folder, unless it has a manifest or another writer's file."""
+        """Delete the folder, unless it has a manifest, or a file of a writer whose token is not in `tokens`."""
         names = self._store.files(self.folder)
         writers = {match["token"] for name in names if (match := _PART.fullmatch(name))}
         if MANIFEST not in names and writers <= tokens:
@@ -207,6 +218,7 @@ class Draft:
 
 
 def _complete_manifest(layout: Layout, receipts: list[Receipt]) -> Manifest:
+    """Add the files to the layout's manifest. If they omit frozen tensors, it gets the format that allows that."""
     manifest = replace(layout.manifest, saved_at=current_timestamp(), files=[receipt.file for receipt in receipts])
     omitted_bytes = sum(receipt.omitted.bytes for receipt in receipts)
     if not omitted_bytes:
@@ -264,11 +276,12 @@ def find_finished(directory: StoragePath, job: str | None = None) -> list[tuple[
         return []
 
     saved_step = newest_complete(directory, job) or 0
-    claimed = claims(directory)
+    resume_steps = claims(directory)
     finished = []
     for match in matches:
         step = int(match[1])
-        if step <= saved_step or overtaken_by(int(match[2]), step, claimed) is not None:
+        # A draft is overtaken if a later attempt has resumed from an earlier step, and so has abandoned this state.
+        if step <= saved_step or overtaken_by(int(match[2]), step, resume_steps) is not None:
             continue
         draft = Draft(directory / match[0])
         layouts = [layout for layout in draft.layouts() if job in {None, layout.manifest.job}]

@@ -79,24 +79,27 @@ def export(
     require_new(target)
     with ExitStack() as stack:
         try:
-            place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
+            open_folder = stack.enter_context(get_storage(folder).open_checkpoint(folder))
         except FileNotFoundError:
             raise CheckpointError(f"{folder} has no {MANIFEST}, so it is not a checkpoint") from None
         manifest = manifests.read(folder)
+        # The stored chunks must make up whole tensors.
         problems = check_coverage(manifest)
         if problems:
             raise CheckpointError(f"{folder}: {problems[0]}")
 
         chosen, left_out = _select_tensors(manifest, only_model=only_model)
+        # Of an omitted chunk, which belongs to a frozen tensor, the checkpoint has only the digest.
         omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
         chosen = [name for name in chosen if name not in omitted]
         files = _files(manifest, chosen, consolidate=consolidate)
 
+        # Several threads report progress, so `serialize_callback` puts a lock around `on_bytes`.
         with new_directory(target, sum(_bytes(manifest.tensors[name]) for name in chosen)) as unfinished:
-            written = _write_all(unfinished, place, manifest, files, serialize_callback(on_bytes))
+            file_sizes = _write_all(unfinished, open_folder, manifest, files, serialize_callback(on_bytes))
             if not only_model:
                 write_json(unfinished / "values.json", _values(manifest), mode=FILE_MODE)
-    return ExportResult(target, manifest.step, written, len(chosen), left_out, sorted(omitted))
+    return ExportResult(target, manifest.step, file_sizes, len(chosen), left_out, sorted(omitted))
 
 
 def require_new(target: Path) -> None:
@@ -109,7 +112,7 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
     """Yield a temporary directory for `needed` bytes, which durably becomes `target` unless the block raises."""
     require_new(target)
     _check_space(target, needed)
-    created = [parent for parent in target.absolute().parents if not parent.exists()]
+    new_parents = [parent for parent in target.absolute().parents if not parent.exists()]
     unfinished = target.with_name(f".{target.name}.{secrets.token_hex(4)}.tmp")
     unfinished.mkdir(parents=True)
 
@@ -126,12 +129,13 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
         with suppress(OSError):
-            for parent in created:
+            for parent in new_parents:
                 parent.rmdir()
         raise
 
 
 def _publish(unfinished: Path, target: Path) -> None:
+    """Rename the finished directory to `target`, or move its files one by one where folders cannot be renamed."""
     if moves.try_rename(unfinished, target):
         return
     target.mkdir()  # proves that it is this export's to delete
@@ -143,7 +147,7 @@ def _publish(unfinished: Path, target: Path) -> None:
 
 
 def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
-    """Return the total number of bytes that `export` will report to `on_bytes`. It needs no chunks."""
+    """Return the number of bytes that `export` will report to `on_bytes`. The manifest need not list its chunks."""
     names, _ = _select_tensors(manifest, only_model=only_model)
     total = sum(_bytes(manifest.tensors[name]) for name in names)
     return max(0, total - manifest.omitted.bytes) if manifest.omitted is not None else total
@@ -162,12 +166,13 @@ def _elements(manifest: Manifest, name: str) -> int:
     """Count the elements that the checkpoint stores of a tensor.
 
     A manifest either lists the chunks, or has a catalog that describes them by rule (catalog.py). There, a tensor is
-    `shared` by all ranks or one rank's `own`, and a `run` stands for `length` shards of one shape.
+    `shared` by all ranks, or is one rank's `own` and named like `running_mean#rank-3`. The catalog describes a shared
+    tensor as several series, each of `length` shards with one shape.
     """
     if (catalog := manifest.catalog) is None:
         return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
     if name in catalog.shared:
-        return sum(run.length * math.prod(run.shape) for run in catalog.layouts[catalog.shared[name].layout])
+        return sum(series.length * math.prod(series.shape) for series in catalog.layouts[catalog.shared[name].layout])
     return sum(math.prod(piece.shape) for piece in catalog.own(*split_rank(name)))
 
 
@@ -179,9 +184,9 @@ def _files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> di
     """Assign the tensors to output files, by the first part of their names."""
     files: dict[str, list[Entry]] = {}
     for name in names:
-        part = "checkpoint" if consolidate else _UNSAFE_CHARACTERS.sub("-", name.partition("/")[0])
+        stem = "checkpoint" if consolidate else _UNSAFE_CHARACTERS.sub("-", name.partition("/")[0])
         tensor = manifest.tensors[name]
-        files.setdefault(f"{part}.safetensors", []).append(Entry(name, tensor.dtype, tensor.shape, _bytes(tensor)))
+        files.setdefault(f"{stem}.safetensors", []).append(Entry(name, tensor.dtype, tensor.shape, _bytes(tensor)))
     return {file: sort_entries(entries) for file, entries in sorted(files.items())}
 
 
@@ -199,32 +204,35 @@ def _write_all(
 ) -> dict[str, int]:
     """Write the output files into `folder` from the open checkpoint `place`, and return their sizes by name."""
     with ExitStack() as stack:
+        # Raise for a name that would lead out of the checkpoint's folder.
         for shard in manifest.files:
             check_file_name(shard.path)
 
         # Create each file with its header and at its full size, so that the chunks can be written in any order.
-        moves: list[_Move] = []
+        chunk_moves: list[_Move] = []
         sizes: dict[str, int] = {}
         for file, entries in files.items():
             target = stack.enter_context((folder / file).open("xb", buffering=0))
             header = encode_header(entries, {"format": "pt", "step": str(manifest.step), "job": manifest.job})
             target.write(header)
-            at = len(header)
+            offset = len(header)
             for entry in entries:
                 tensor = manifest.tensors[entry.name]
-                moves += [_Move(entry.name, tensor, chunk, target.fileno(), at) for chunk in tensor.chunks]
-                at += entry.bytes
-            target.truncate(at)
-            sizes[file] = at
+                chunk_moves += [_Move(entry.name, tensor, chunk, target.fileno(), offset) for chunk in tensor.chunks]
+                offset += entry.bytes
+            target.truncate(offset)
+            sizes[file] = offset
 
+        # A checkpoint may have more files than a process can keep open, so they are read in groups.
         for start in range(0, len(manifest.files), MAX_OPEN_FILES):
             sources = {shard.path: place.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]}
-            _move_all([move for move in moves if move.chunk.file in sources], sources, advance)
+            _move_all([move for move in chunk_moves if move.chunk.file in sources], sources, advance)
             place.close_files()
     return sizes
 
 
 def _move_all(moves: list[_Move], sources: dict[str, OpenFile], advance: Advance) -> None:
+    """Copy the chunks on all cores. The first error cancels the copies that have not begun, and is raised."""
     with ThreadPoolExecutor(cores(), "zrun-export") as pool:
         pending = [pool.submit(_move, move, sources[move.chunk.file], advance) for move in moves]
         done, rest = wait(pending, return_when=FIRST_EXCEPTION)
@@ -241,19 +249,20 @@ def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
     runs = _runs(move.tensor, chunk)
     read_end = chunk.start
     run_offset = 0
-    run_left = 0
+    run_bytes_left = 0
 
+    # The blocks that are read and the runs that are written have unrelated sizes, so either may span several others.
     for block in read_blocks(source, chunk.start, chunk.end):
         check.update(block)
         read_end += len(block)
         rest = block
         while len(rest):
-            if not run_left:
-                run_offset, run_left = next(runs)
-            written = os.pwrite(move.target, rest[:run_left], move.at + run_offset)
+            if not run_bytes_left:
+                run_offset, run_bytes_left = next(runs)
+            written = os.pwrite(move.target, rest[:run_bytes_left], move.at + run_offset)
             rest = rest[written:]
             run_offset += written
-            run_left -= written
+            run_bytes_left -= written
         advance(len(block))
 
     if read_end < chunk.end:
@@ -275,9 +284,10 @@ def _runs(tensor: TensorEntry, chunk: Chunk) -> Iterator[tuple[int, int]]:
             break
 
     strides = [item_bytes * math.prod(tensor.shape[after + 1 :]) for after in range(len(tensor.shape))]
-    first = sum(offset * stride for offset, stride in zip(chunk.offsets, strides, strict=True))
+    chunk_start = sum(offset * stride for offset, stride in zip(chunk.offsets, strides, strict=True))
+    # There is one run for each combination of indices on the remaining, outer axes.
     for index in itertools.product(*(range(length) for length in chunk.shape[:axis])):
-        yield first + sum(position * stride for position, stride in zip(index, strides, strict=False)), run_bytes
+        yield chunk_start + sum(position * stride for position, stride in zip(index, strides, strict=False)), run_bytes
 
 
 def _values(manifest: Manifest) -> dict[str, object]:

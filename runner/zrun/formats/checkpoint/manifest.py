@@ -44,14 +44,15 @@ from zrun.formats.checkpoint.file_index import FileIndex, read_index
 
 MANIFEST: Final = protocol.MANIFEST
 CONTROL: Final = ".zrun"
+"""The folder in `checkpoint.dir` for zrun's own records, such as claims and damage markers."""
 FORMAT: Final = 3
-"""Has a catalog in place of the tensors. Each rank's file has an index of its shards; see file_index.py."""
+"""The usual format. The manifest has a catalog, and each rank's file has an index of its shards (file_index.py)."""
 OMITTING_FORMAT: Final = 4
 """Like FORMAT, but some chunks are not in the files. Only a checkpoint that omits frozen tensors has it."""
 OMITTED: Final = "frozen:"
-"""How the digest of such a chunk begins; see zrun.state.tensors.frozen_sources."""
+"""The prefix of the digest of a chunk that is not in the files; see zrun.state.tensors.frozen_sources."""
 LISTING_FORMAT: Final = 2
-"""Lists every shard. Older checkpoints and imported ones have it."""
+"""The format in which the manifest itself lists every shard. Older checkpoints and imported ones have it."""
 HOLDERS: Final = "#holders"
 """Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
 _FOLDER: Final = re.compile(r"step-(\d{6,})")
@@ -125,6 +126,7 @@ class Manifest:
     """
 
     job: str
+    """The id of the run that has saved the checkpoint. `name` is the job's name, which several runs may share."""
     name: str
     attempt: int
     step: int
@@ -137,6 +139,7 @@ class Manifest:
     tensors: dict[str, TensorEntry]
     values: dict[str, Any]
     cursor: DataCursor = field(default_factory=DataCursor)
+    """The position in the training data."""
     fingerprint: dict[str, Any] = field(default_factory=dict)
     """What must be equal for a resume: parameter names and shapes digest, job seed, data fingerprint, …"""
     versions: dict[str, str] = field(default_factory=dict)
@@ -167,34 +170,34 @@ class Manifest:
 
     @classmethod
     def from_json(cls, text: str, *, tensors: bool = True, rank: int | None = None) -> "Manifest":
-        """Raises CheckpointError for anything that is not a manifest of a known format.
+        """Parse a manifest. Raises CheckpointError for anything that is not a manifest of a known format.
 
-        Without `tensors`, that member is left empty, which is much faster. The seal still covers the whole text. For a
-        `rank`, the own copies of other ranks may be left out, except for one of each tensor that has any.
+        With `tensors=False`, the tensors are left empty, which is much faster. The checksum is verified all the same.
+        With a `rank`, most own copies of other ranks are left out; see `_outline`.
         """
         try:
-            value = json.loads(text if tensors else _drop_tensors(text))
-            if value["format"] not in (LISTING_FORMAT, FORMAT, OMITTING_FORMAT):
+            stored = json.loads(text if tensors else _drop_tensors(text))
+            if stored["format"] not in (LISTING_FORMAT, FORMAT, OMITTING_FORMAT):
                 raise CheckpointError(
-                    f"manifest format {value['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
+                    f"manifest format {stored['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
                 )
             _check_seal(text)
 
             names = [declared.name for declared in fields(cls) if declared.name != "catalog"]
-            known = {name: value[name] for name in names if name in value}
-            known["files"] = [ShardFile(**file) for file in known["files"]]
-            listed = known["tensors"] if tensors else {}
-            known["tensors"] = {name: _parse_tensor(entry) for name, entry in listed.items()}
+            arguments = {name: stored[name] for name in names if name in stored}
+            arguments["files"] = [ShardFile(**file) for file in arguments["files"]]
+            listed = arguments["tensors"] if tensors else {}
+            arguments["tensors"] = {name: _parse_tensor(entry) for name, entry in listed.items()}
 
-            if value["format"] == OMITTING_FORMAT:
-                known["omitted"] = Omitted(**value["omitted"])
-            if value["format"] != LISTING_FORMAT:
-                known["values"] = _unpack_holders(known["values"])
+            if stored["format"] == OMITTING_FORMAT:
+                arguments["omitted"] = Omitted(**stored["omitted"])
+            if stored["format"] != LISTING_FORMAT:
+                arguments["values"] = _unpack_holders(arguments["values"])
                 if tensors:
-                    catalog = Catalog.from_json(value["catalog"])
-                    known["catalog"] = catalog
-                    known["tensors"] = _outline(catalog, rank)
-            return cls(**known)
+                    catalog = Catalog.from_json(stored["catalog"])
+                    arguments["catalog"] = catalog
+                    arguments["tensors"] = _outline(catalog, rank)
+            return cls(**arguments)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise CheckpointError(f"not a manifest: {type(error).__name__}: {error}") from error
 
@@ -207,6 +210,7 @@ class Manifest:
         tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
 
         def add(name: str, piece: Piece) -> None:
+            # A rank without a file gets an empty index, for which `find_chunk` raises.
             path, index = indexes.get(piece.rank, ("", {}))
             if index is not None:
                 tensors[name].chunks.append(find_chunk(path, index, name, piece))
@@ -245,31 +249,34 @@ def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
     other rank's, which shows that such copies exist.
     """
     tensors = {name: TensorEntry(listing.dtype, listing.shape, []) for name, listing in catalog.shared.items()}
-    holders: dict[int, set[int]] = {}
+    ranks_by_layout: dict[int, set[int]] = {}
     for name, listings in catalog.per_rank.items():
         for dtype, shape, layout in listings:
-            if layout not in holders:
+            if layout not in ranks_by_layout:
                 runs = catalog.layouts[layout]
                 if rank is None:
-                    holders[layout] = {piece.rank for piece in catalog.pieces(layout)}
+                    ranks_by_layout[layout] = {piece.rank for piece in catalog.pieces(layout)}
                 elif any(run.of_rank(rank) for run in runs):
-                    holders[layout] = {rank}
+                    ranks_by_layout[layout] = {rank}
                 else:
-                    holders[layout] = {runs[0].rank}
+                    ranks_by_layout[layout] = {runs[0].rank}
             tensors |= {
-                per_rank_name(name, holder): TensorEntry(dtype, shape, []) for holder in sorted(holders[layout])
+                per_rank_name(name, holder): TensorEntry(dtype, shape, []) for holder in sorted(ranks_by_layout[layout])
             }
     return tensors
 
 
 def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:
-    """Store each list of holders once, as [packed ranks, keys]."""
-    keys: dict[tuple[int, ...], list[str]] = {}
+    """Group the HOLDERS by their ranks, so that a long list of ranks is stored only once, and as ranges.
+
+    For example, {"a": [0, 1, 2], "b": [0, 1, 2]} becomes one pair of the ranges [[0, 3, 1]] and the keys ["a", "b"].
+    """
+    keys_by_ranks: dict[tuple[int, ...], list[str]] = {}
     for key, ranks in values.get(HOLDERS, {}).items():
-        keys.setdefault(tuple(ranks), []).append(key)
-    if not keys:
+        keys_by_ranks.setdefault(tuple(ranks), []).append(key)
+    if not keys_by_ranks:
         return values
-    return values | {HOLDERS: [[pack_ranks(ranks), held] for ranks, held in keys.items()]}
+    return values | {HOLDERS: [[pack_ranks(ranks), held_keys] for ranks, held_keys in keys_by_ranks.items()]}
 
 
 def _unpack_holders(values: dict[str, Any]) -> dict[str, Any]:
@@ -297,6 +304,7 @@ def _drop_tensors(text: str) -> str:
     """
     start = text.find(',"tensors":{"')
     end = text.find(']}},"values":', start)
+    # If an empty `tensors` comes first, that is the manifest's own, and the match is a key further on.
     if start < 0 or end < 0 or ',"tensors":{}' in text[:start]:
         return text
     return text[:start] + ',"tensors":{}' + text[end + len("]}}") :]
@@ -455,17 +463,19 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
     if not folders:
         return []
 
-    claimed = claims(directory)
+    resume_steps = claims(directory)
     marks = _damaged(directory)
     checkpoints = [
-        _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
+        _inspect(directory / name, step, resume_steps, marks, tensors=tensors)
+        for name, step in folders
+        if step is not None
     ]
     finished = [checkpoint for checkpoint in checkpoints if not _is_unfinished(checkpoint)]
     return sorted(finished, key=_order_of, reverse=True)
 
 
 def _is_unfinished(checkpoint: CheckpointInfo) -> bool:
-    """Whether it is a save that is written in place, and has not been committed."""
+    """Whether the folder is a save that is written in place, and whose manifest is still missing or empty."""
     if checkpoint.manifest is not None or checkpoint.trouble is not None or not parse_prefix(checkpoint.path.name):
         return False
     return checkpoint.state == "partial" or not has_manifest(checkpoint.path)
@@ -500,6 +510,7 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     if step_in_name is None:
         checkpoints = scan(place, tensors=False)
     else:
+        # `place` is itself a checkpoint. No claims are passed, so it counts even if it was overtaken.
         checkpoints = [_inspect(place, step_in_name, {}, _damaged(place.parent), tensors=False)]
 
     steps = []
@@ -518,6 +529,7 @@ def read(folder: StoragePath) -> Manifest:
     with get_storage(folder).open_checkpoint(folder) as place:
 
         def index_of(shard: ShardFile) -> FileIndex:
+            # Close the previous file, since a checkpoint may have more than a process can keep open.
             place.close_files()
             return shard.read_index(place.open(check_file_name(shard.path)))
 
@@ -554,6 +566,7 @@ def _inspect(
     except FileNotFoundError:
         return CheckpointInfo(folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), missing=True)
     except StoreError:
+        # A failure of the object store says nothing about the checkpoint. The clauses below would call it corrupt.
         raise
     except (CheckpointError, UnicodeDecodeError, NotADirectoryError, IsADirectoryError) as error:
         return CheckpointInfo(folder, step, "corrupt", str(error))
@@ -570,6 +583,7 @@ def _inspect(
             )
 
     mark = marks.get(manifest.step, {})
+    # The marker must be about this very save, and not about an earlier one of the same step.
     if (mark.get("attempt"), mark.get("saved_at")) == (manifest.attempt, manifest.saved_at):
         return CheckpointInfo(folder, step, "corrupt", str(mark.get("reason")), manifest)
     later_attempt = overtaken_by(manifest.attempt, manifest.step, claimed)

@@ -45,7 +45,7 @@ from zrun.formats.checkpoint.manifest import (
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
 
 UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?\.tmp")
-"""A checkpoint that is being written, or whose writer died."""
+"""The name of a checkpoint that is being written, or whose writer died. The groups are its step and attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,7 @@ class Leftover:
 
     path: StoragePath
     what: str
+    """A description for the user, such as "partly deleted"."""
     bytes: int
     age_s: float
 
@@ -61,7 +62,11 @@ class Leftover:
 def plan_pruning(
     directory: StoragePath, checkpoints: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
 ) -> list[RetentionDecision]:
-    """Apply the retention policy, taking pins, readers, claims and added files into account. Raises OSError."""
+    """Decide for each checkpoint whether it stays, without deleting anything. Raises OSError.
+
+    With `damaged_too`, partial and corrupt checkpoints may go as well. They are otherwise kept for inspection.
+    """
+    # Each attempt leaves a *claim*, a file with the step that it has resumed from.
     resume_step = newest_resume_step(claims(directory))
     store = get_storage(directory)
     protected = ProtectedSteps(
@@ -123,6 +128,7 @@ def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
     proposed = [checkpoint for checkpoint in scan(directory, tensors=False) if checkpoint.step in steps]
     for checkpoint in select_deletable(directory, proposed, Occasion.JOB_SUCCEEDED):
         remove(directory, checkpoint.path)
+    # Frozen weights may be stored once for all checkpoints. They go when no checkpoint refers to them any more.
     frozen_store.remove_unused(directory)
 
 
@@ -136,21 +142,21 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
         store.remove_all(entry)
         return existed
 
-    with read_lock.lock_exclusive(entry) as free:
-        if not free:
+    with read_lock.lock_exclusive(entry) as has_no_reader:
+        if not has_no_reader:
             return False
         try:
-            target = _move_to_trash(directory, entry)
+            trash_path = _move_to_trash(directory, entry)
         except FileNotFoundError:
             return False
         except OSError as error:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
                 raise
-            target = None  # a full disk has no room for the trash
-        if target is None:
+            trash_path = None  # a full disk has no room for the trash
+        if trash_path is None:
             # Without its manifest, the folder stops being a checkpoint before its other files go.
             (entry / MANIFEST).unlink(missing_ok=True)
-    shutil.rmtree(target or entry, ignore_errors=True)
+    shutil.rmtree(trash_path or entry, ignore_errors=True)
     return True
 
 
@@ -163,24 +169,26 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
 
     An entry with added files is kept: `warn` says where, and the result is False.
     """
+    # Only added files can keep the entry here, so pins and readers are not looked up.
     state = SavedState(changes=describe_added(find_added(entry)))
-    reason = find_reason_to_keep(state, Occasion.REWRITTEN)
+    reason_to_keep = find_reason_to_keep(state, Occasion.REWRITTEN)
 
     is_written_in_place = parse_prefix(entry.name) is not None
     place = entry
     if isinstance(directory, Path) and isinstance(entry, Path) and not is_written_in_place:
-        if reason:
+        if reason_to_keep:
             place = set_aside(directory, entry)
         elif (trash := _move_to_trash(directory, entry)) is not None:
             _delete_trashed(trash)
         else:
+            # The file system cannot rename the folder, so it is deleted where it is.
             moves.remove_files(entry)
-    elif not reason:
+    elif not reason_to_keep:
         remove(directory, entry)
 
-    if reason:
-        warn(f"an outdated checkpoint is kept as {place}, because {reason}")
-    return not reason
+    if reason_to_keep:
+        warn(f"an outdated checkpoint is kept as {place}, because {reason_to_keep}")
+    return not reason_to_keep
 
 
 def set_aside(directory: Path, entry: Path) -> Path:
@@ -228,10 +236,10 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
 
 def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     """List the leftovers. A save in progress is included, and differs only by its age."""
-    newest = max(claims(directory), default=0)
+    newest_attempt = max(claims(directory), default=0)
     remains: list[Leftover] = []
     for entry, _, attempt in unfinished(directory):
-        attempt_state = "is over" if attempt < newest else "may be writing it"
+        attempt_state = "is over" if attempt < newest_attempt else "may be writing it"
         remains.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {attempt_state}", now_unix))
 
     if isinstance(directory, Path):
@@ -240,8 +248,8 @@ def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
             entries = sorted(folder.iterdir()) if folder.is_dir() else []
             remains += [_leftover(entry, description, now_unix) for entry in entries]
 
-    if (store := frozen_store.find_unused(directory)) is not None:
-        remains.append(_leftover(store, "frozen weights that no checkpoint refers to", now_unix))
+    if (frozen_folder := frozen_store.find_unused(directory)) is not None:
+        remains.append(_leftover(frozen_folder, "frozen weights that no checkpoint refers to", now_unix))
     return remains
 
 
@@ -263,7 +271,7 @@ def empty_trash(directory: StoragePath) -> None:
 
 
 def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:
-    size, changed = get_storage(entry).contents(entry)
+    size, changed_at = get_storage(entry).contents(entry)
     if added := find_added(entry):
         description = f"{description}, but {describe_added(added)}"
-    return Leftover(entry, description, size, max(0.0, now_unix - changed))
+    return Leftover(entry, description, size, max(0.0, now_unix - changed_at))

@@ -20,7 +20,10 @@ from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, fi
 from zrun.formats.checkpoint.manifest import CheckpointInfo
 
 BEFORE_BAD_LOSS: Final = 2
-"""Checkpoints kept from before a non-finite loss. The newest is useless if its own step ruined the weights."""
+"""How many checkpoints stay from before a non-finite loss.
+
+One is not enough: a step may have a finite loss, and still ruin the weights with its update.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,7 @@ class RetentionDecision:
     """Whether to keep a checkpoint, and why."""
 
     found: CheckpointInfo
+    """The checkpoint in question."""
     keep: bool
     reason: str
     has_added_files: bool = False
@@ -69,19 +73,21 @@ def apply_policy(
     `damaged_too` is set. `changes_of` describes the files that someone has added to a checkpoint.
     """
     complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
+    # Checkpoints are keyed by `id`, because two may have the same step.
     newer_counts = {id(checkpoint): newer_count for newer_count, checkpoint in enumerate(complete)}
-    healthy = {id(checkpoint) for checkpoint in _before_bad_loss(complete)}
+    before_bad_loss = {id(checkpoint) for checkpoint in _before_bad_loss(complete)}
 
     decisions: list[RetentionDecision] = []
     for checkpoint in checkpoints:
-        # What would justify a deletion: normally the newest complete checkpoint, and with None nothing does.
+        # The `ground` is what would justify a deletion: a Successor, which is the newest complete checkpoint, or the
+        # user's command. With None, nothing may be deleted.
         ground: Successor | Occasion | None = find_successor(checkpoints)
         policy_reason = ""
         if checkpoint.state == "complete":
             policy_reason = _retention_reason(checkpoint.step, newer_counts[id(checkpoint)], keep)
             if checkpoint.step in needed.resumed_from:
                 policy_reason = "the newest attempt resumed from it"
-            elif not policy_reason and id(checkpoint) in healthy:
+            elif not policy_reason and id(checkpoint) in before_bad_loss:
                 policy_reason = "from before the loss was non-finite"
         elif damaged_too:
             ground = Occasion.USER_COMMAND
@@ -90,19 +96,23 @@ def apply_policy(
 
         state = SavedState(
             checkpoint.step,
+            # `trouble` is a read error that may pass, so the checkpoint may well be intact.
             is_readable=checkpoint.trouble is None,
             is_being_read=checkpoint.step in needed.being_read,
             is_pinned=checkpoint.step in needed.pinned,
+            # Looking for added files costs I/O, which is needless for a checkpoint that stays anyway.
             changes="" if policy_reason else changes_of(checkpoint),
         )
-        reason = policy_reason
+        keep_reason = policy_reason
         # A pin or a reader is given as the reason even if the policy wants the checkpoint too.
         if not policy_reason or state.is_pinned or state.is_being_read:
-            reason = find_reason_to_keep(state, ground)
+            keep_reason = find_reason_to_keep(state, ground)
 
-        if reason:
+        if keep_reason:
             decisions.append(
-                RetentionDecision(checkpoint, keep=True, reason=reason, has_added_files=reason == state.changes)
+                RetentionDecision(
+                    checkpoint, keep=True, reason=keep_reason, has_added_files=keep_reason == state.changes
+                )
             )
         else:
             decisions.append(RetentionDecision(checkpoint, keep=False, reason=_deletion_reason(checkpoint, keep)))
@@ -119,6 +129,7 @@ def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]
 
     After a restart the loss may be unknown at first. Such checkpoints do not take the place of one with a finite loss.
     """
+    # Each element is True, False, or None for an unknown loss.
     is_finite = [checkpoint.manifest.finite_loss if checkpoint.manifest else None for checkpoint in complete]
     if True in is_finite:
         newest_good = is_finite.index(True)

@@ -31,7 +31,7 @@ _ALIGN: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One tensor of a file, dtype as the format names it."""
+    """A tensor that is to be written. `dtype` is the format's name for its type, such as BF16."""
 
     name: str
     dtype: str
@@ -51,7 +51,7 @@ class HeaderEntry:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """`data` is the range of the file's bytes that follow the header."""
+    """A parsed header. `data` is the range of the file's bytes that follow it."""
 
     tensors: dict[str, HeaderEntry]
     metadata: dict[str, str]
@@ -68,14 +68,15 @@ def parse_header(path: Path) -> Header:
     try:
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
-            (length,) = struct.unpack("<Q", file.read(8))
-            if length > min(HEADER_LIMIT, size - 8):
-                raise CheckpointError(f"{path.name}: header of {length} bytes in a file of {size}")
-            header = json.loads(file.read(length))
+            (header_bytes,) = struct.unpack("<Q", file.read(8))
+            if header_bytes > min(HEADER_LIMIT, size - 8):
+                raise CheckpointError(f"{path.name}: header of {header_bytes} bytes in a file of {size}")
+            header = json.loads(file.read(header_bytes))
 
         metadata = header.pop("__metadata__", None) or {}
-        data_start = 8 + length
+        data_start = 8 + header_bytes
         tensors = {}
+        # An entry is like {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}. Offsets count from `data_start`.
         for name, entry in header.items():
             start, end = entry["data_offsets"]
             dtype = str(entry["dtype"])

@@ -63,13 +63,15 @@ def seal_path(checkpoint: Path) -> Path:
 def close(
     checkpoint: Path, *, job: str, attempt: int, step: int, world_size: int, facts: dict[str, Any] | None = None
 ) -> Seal:
-    """Make every file durable, digest it, then write the seal. Raises OSError."""
+    """Seal a finished checkpoint: make every file durable, digest it, and then write the seal. Raises OSError."""
     files = _files(checkpoint)
     with ThreadPoolExecutor(_THREADS) as pool:
         sealed = list(pool.map(partial(_seal_file, checkpoint), files))
     for folder in {file.parent for file in files}:
         fsync_folder(folder)
+
     seal = Seal(job, attempt, step, world_size, sealed, facts or {})
+    # The outer digest reveals damage to the seal itself.
     data = json.dumps({"digest": _digest(asdict(seal)), "seal": asdict(seal)}).encode()
     write_bytes(seal_path(checkpoint), data, mode=FILE_MODE)
     return seal
@@ -81,10 +83,11 @@ def read(checkpoint: Path) -> Seal | None:
         text = seal_path(checkpoint).read_text()
     except FileNotFoundError:
         return None
+
     try:
-        value = json.loads(text)
-        content = value["seal"]
-        if value["digest"] != _digest(content):
+        stored = json.loads(text)
+        content = stored["seal"]
+        if stored["digest"] != _digest(content):
             raise CheckpointError("its checksum file was modified")
         if content["format"] != FORMAT:
             raise CheckpointError(f"checksum file of format {content['format']}; this version reads {FORMAT}")
@@ -115,6 +118,7 @@ def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
                     if not is_intact:
                         return f"{file.path}: digest mismatch: the data is corrupt"
     except reads.ABSENT as error:
+        # These errors say that a file does not exist. Any other OSError proves nothing about the checkpoint.
         return f"{error.filename or checkpoint}: {error.strerror or error}"
     except ValueError as error:  # unknown digest algorithm
         return f"its checksums cannot be verified: {error}"
@@ -124,6 +128,7 @@ def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
 def remove_orphans(folder: Path) -> None:
     """Remove seals of single files that are gone. Raises OSError."""
     for entry in folder.glob(f".*{_SIDECAR_SUFFIX}"):
+        # `.last.ckpt.zrun-seal` belongs to `last.ckpt`.
         if not (folder / entry.name[1 : -len(_SIDECAR_SUFFIX)]).exists():
             entry.unlink(missing_ok=True)
 
@@ -153,6 +158,7 @@ def _is_intact(path: Path, file: SealedFile) -> bool:
 
 
 def _read(file: Path, update: Callable[[memoryview], None]) -> None:
+    """Pass the file's content to `update`, block by block."""
     buffer = memoryview(bytearray(_BLOCK))
     with file.open("rb", buffering=0) as handle:
         while count := handle.readinto(buffer):

@@ -48,12 +48,13 @@ class _NamedChunk(NamedTuple):
 
 
 class _ReadProblem(str):
-    """A problem that is an error of the storage, and so proves no damage."""
+    """A message about a failed read. Its type tells `VerifyResult.damage` that it proves no damage."""
 
     __slots__ = ()
 
 
 def _describe(name: str, error: Exception) -> str:
+    """Turn an error into a message. A missing file counts as damage, and any other OSError as a _ReadProblem."""
     text = f"{name}: {error}"
     return _ReadProblem(text) if isinstance(error, OSError) and not isinstance(error, reads.ABSENT) else text
 
@@ -89,11 +90,12 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
     """
     with ExitStack() as stack:
         try:
-            place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
+            open_folder = stack.enter_context(get_storage(folder).open_checkpoint(folder))
             manifest = manifests.read_outline(folder)
         except FileNotFoundError:
             return VerifyResult(folder, None, 0, [f"{folder.name}: no {MANIFEST}, so it is not a checkpoint"])
         except StoreError:
+            # A StoreError is both an OSError and a CheckpointError, so each handler in this file lets it pass first.
             raise
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             return VerifyResult(folder, None, 0, [_describe(MANIFEST, error)])
@@ -102,20 +104,25 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
         advance = serialize_callback(on_bytes)
         index_problems: dict[str, str] = {}
         try:
-            manifest = manifest.with_chunks(partial(_read_index, place, index_problems))
+            # This calls `_read_index` for each file, which fills `index_problems`.
+            manifest = manifest.with_chunks(partial(_read_index, open_folder, index_problems))
         except StoreError:
             raise
         except CheckpointError as error:
             return VerifyResult(folder, manifest, manifest.bytes, [str(error)])
+        # Without all indexes, the coverage would only report their chunks as missing.
         problems = list(index_problems.values()) or check_coverage(manifest)
 
-        pieces = _chunks_of(manifest)
+        chunks_by_file = _chunks_of(manifest)
         files = [shard for shard in manifest.files if shard.path not in index_problems]
+        # A checkpoint may have more files than a process can keep open, so they are verified in groups.
         for start in range(0, len(files), MAX_OPEN_FILES):
-            place.close_files()
-            batch = files[start : start + MAX_OPEN_FILES]
-            pending = [_start_file(pool, place, shard, pieces[shard.path], advance) for shard in batch]
-            problems += [message for collect in pending for message in collect()]
+            open_folder.close_files()
+            file_group = files[start : start + MAX_OPEN_FILES]
+            collectors = [
+                _start_file(pool, open_folder, shard, chunks_by_file[shard.path], advance) for shard in file_group
+            ]
+            problems += [message for collect in collectors for message in collect()]
     return VerifyResult(folder, manifest, manifest.bytes, problems)
 
 
@@ -173,13 +180,15 @@ def _chunks_of(manifest: Manifest) -> dict[str, list[_NamedChunk]]:
     for name, tensor in manifest.tensors.items():
         for chunk in tensor.chunks:
             if not chunk.is_omitted:
+                # A chunk of an unknown file is dropped here. `check_coverage` reports it.
                 chunks.get(chunk.file, []).append(_NamedChunk(name, chunk))
     for shard in manifest.files:
         if shard.index_digest:
+            # The index is verified like one more chunk, which has neither offsets nor a shape.
             index = Chunk(shard.path, shard.index_start, shard.bytes, [], [], shard.index_digest)
             chunks[shard.path].append(_NamedChunk(INDEX, index))
-    for pieces in chunks.values():
-        pieces.sort(key=lambda piece: (piece.chunk.start, piece.chunk.end))
+    for file_chunks in chunks.values():
+        file_chunks.sort(key=lambda named_chunk: (named_chunk.chunk.start, named_chunk.chunk.end))
     return chunks
 
 
@@ -203,9 +212,9 @@ def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, st
 def _batch_chunks(chunks: list[_NamedChunk]) -> Iterator[list[_NamedChunk]]:
     batch: list[_NamedChunk] = []
     size = 0
-    for piece in chunks:
-        batch.append(piece)
-        size += piece.chunk.end - piece.chunk.start
+    for named_chunk in chunks:
+        batch.append(named_chunk)
+        size += named_chunk.chunk.end - named_chunk.chunk.start
         if size >= _BATCH_BYTES:
             yield batch
             batch = []
@@ -263,7 +272,7 @@ def check_coverage(manifest: Manifest) -> list[str]:
                 problems.append(f"{name}: its file {chunk.file!r} is not among the files of the manifest")
             elif not _fits(tensor, chunk, files[chunk.file]):
                 problems.append(f"{name}: a chunk of {chunk.file} does not fit the tensor's shape")
-        # A per-rank copy of a sharded tensor has only that rank's shard.
+        # A name like `x#rank-3` is one rank's own copy, which may be a single shard. Any other tensor must be whole.
         elements = sum(math.prod(chunk.shape) for chunk in tensor.chunks)
         if without_rank(name) == name and elements != math.prod(tensor.shape):
             problems.append(f"{name}: its chunks do not make up the whole tensor")

@@ -23,11 +23,13 @@ _BLOCK: Final = 1 << 16
 _SEARCHED: Final = 1 << 22
 """The block size of the search for the first error."""
 _COMPACT: Final = (b'"error","msg":', b'"critical","msg":')
-"""The agent's encoding. Long patterns are found faster than short ones."""
+"""What marks an error in the JSON that the agent writes. Long patterns are found faster than short ones."""
 _SPACED: Final = (b'"level": "error"', b'"level": "critical"')
+"""The same for JSON with a space after each colon."""
 
 Line = dict[str, Any]
 Keep = Callable[[Line], bool]
+"""A filter, which returns True for the lines that are wanted."""
 
 
 def attempts(folder: RunFolder) -> list[int]:
@@ -51,6 +53,7 @@ def ranks(folder: RunFolder, attempt: int) -> list[int]:
 
 
 def _numbers(directory: Path, pattern: re.Pattern[str]) -> list[int]:
+    """Return the sorted numbers that `pattern` captures from the names in a directory."""
     try:
         names = [] if directory.is_symlink() else [entry.name for entry in directory.iterdir()]
     except OSError:
@@ -59,7 +62,7 @@ def _numbers(directory: Path, pattern: re.Pattern[str]) -> list[int]:
 
 
 def severity(line: Line) -> int:
-    """As in LEVELS; a line without a level is `info`."""
+    """Return the line's level as a number of LEVELS. A missing or unknown level counts as `info`."""
     return LEVELS.get(str(line.get("level")), LEVELS["info"])
 
 
@@ -95,16 +98,17 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
 
     with file:
         size = file.seek(0, os.SEEK_END)
-        at = size if end is None else min(size, end)
-        lowest = 0 if most is None else max(0, at - most)
+        unread_end = size if end is None else min(size, end)
+        lowest = 0 if most is None else max(0, unread_end - most)
 
         pending: list[bytes] = []  # the pieces of a line whose beginning is not read yet, last first
         has_seen_newline = False
-        while at > lowest:
-            start = max(lowest, at - _BLOCK)
+        while unread_end > lowest:
+            start = max(lowest, unread_end - _BLOCK)
             file.seek(start)
-            head, *lines = file.read(at - start).split(b"\n")
-            at = start
+            # For b"a\nb\nc", only b is a whole line. `head` (a) began in an earlier block, and c begins `pending`.
+            head, *lines = file.read(unread_end - start).split(b"\n")
+            unread_end = start
 
             if lines:
                 pending.append(lines.pop())
@@ -123,7 +127,10 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
 def tail(
     path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None, most: int | None = None
 ) -> list[Line]:
-    """The last `count` lines that `keep` takes (None = all), oldest first; stops before lines older than `oldest`."""
+    """Return the last `count` lines that `keep` accepts, oldest first. With a `count` of None, return all of them.
+
+    Reading stops at a line whose timestamp is before `oldest`. `end` and `most` are as in `read_backwards`.
+    """
     lines: list[Line] = []
     for raw in read_backwards(path, end, most):
         if count is not None and len(lines) >= count:
@@ -144,8 +151,8 @@ def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> lis
     except OSError:
         return []
     with file:
-        for at in _find_error_offsets(file):
-            file.seek(at)
+        for offset in _find_error_offsets(file):
+            file.seek(offset)
             first = parse(file.readline())
             if severity(first) < LEVELS["error"] or not keep(first):
                 continue
@@ -161,23 +168,24 @@ def _find_error_offsets(file: Any) -> Iterator[int]:
     # The first line shows whether this file's JSON has spaces.
     patterns = _SPACED if b'": ' in file.readline() else _COMPACT
     block_offset = 0
-    rest = b""
+    partial_line = b""
     while True:
-        file.seek(block_offset + len(rest))
-        block = rest + file.read(_SEARCHED)
-        if len(block) == len(rest):
+        # The caller reads from the same file between two yields, so the position must be set each time.
+        file.seek(block_offset + len(partial_line))
+        block = partial_line + file.read(_SEARCHED)
+        if len(block) == len(partial_line):
             return
 
         lines_end = block.rfind(b"\n") + 1
-        begin = 0
+        search_from = 0
         while True:
-            hits = [block.find(pattern, begin, lines_end) for pattern in patterns]
+            hits = [block.find(pattern, search_from, lines_end) for pattern in patterns]
             first_hit = min((hit for hit in hits if hit >= 0), default=None)
             if first_hit is None:
                 break
             line_start = block.rfind(b"\n", 0, first_hit) + 1
             yield block_offset + line_start
-            begin = block.find(b"\n", first_hit) + 1
+            search_from = block.find(b"\n", first_hit) + 1
 
         block_offset += lines_end
-        rest = block[lines_end:]
+        partial_line = block[lines_end:]

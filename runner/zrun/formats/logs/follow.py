@@ -28,6 +28,7 @@ class LogPosition:
     """The cached gap of the file with this inode."""
 
     def text(self) -> str:
+        """Encode the position as five numbers with dots between them, which `of` parses."""
         return f"{self.offset}.{self.inode}.{self.gap.at}.{self.gap.end}.{self.gap.bytes}"
 
     @classmethod
@@ -45,6 +46,7 @@ class FileFollower:
     def __init__(self, path: Path, *, at_end: bool = False, place: LogPosition | None = None) -> None:
         self._path = path
         self.place = place or LogPosition()
+        """Where the next read begins."""
         if at_end:
             self._to_end()
 
@@ -58,6 +60,7 @@ class FileFollower:
         return [parse(raw) for raw in self.read_raw(most).split(b"\n")[:-1]]
 
     def read_raw(self, most: int) -> bytes:
+        """Return the new complete lines as bytes, and advance the position. A file that cannot be opened has none."""
         try:
             handle = open_plain(self._path)
         except OSError:
@@ -65,16 +68,17 @@ class FileFollower:
 
         try:
             self._update_gap(handle)
-            at = self.end
-            data = os.pread(handle, most, at)
-            while data and b"\n" not in data and (more := os.pread(handle, most, at + len(data))):
+            physical_start = self.end
+            data = os.pread(handle, most, physical_start)
+            # Read on if a single line is longer than `most`.
+            while data and b"\n" not in data and (more := os.pread(handle, most, physical_start + len(data))):
                 data += more
         finally:
             os.close(handle)
 
         complete_lines = data[: data.rfind(b"\n") + 1]
         gap = self.place.gap
-        self.place = LogPosition(gap.offset(at + len(complete_lines)), self.place.inode, gap)
+        self.place = LogPosition(gap.offset(physical_start + len(complete_lines)), self.place.inode, gap)
         return complete_lines
 
     def _update_gap(self, handle: int) -> None:
@@ -84,6 +88,7 @@ class FileFollower:
             self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
 
     def _to_end(self) -> None:
+        """Move the position past the last complete line, so that only later lines are returned."""
         try:
             handle = open_plain(self._path)
         except OSError:
@@ -98,11 +103,11 @@ class FileFollower:
 
 def _last_newline(handle: int, size: int) -> int:
     """Return the offset after the last complete line."""
-    at = size
-    while at > 0:
-        start = max(0, at - _BLOCK)
-        newline = os.pread(handle, at - start, start).rfind(b"\n")
+    unread_end = size
+    while unread_end > 0:
+        start = max(0, unread_end - _BLOCK)
+        newline = os.pread(handle, unread_end - start, start).rfind(b"\n")
         if newline >= 0:
             return start + newline + 1
-        at = start
+        unread_end = start
     return 0

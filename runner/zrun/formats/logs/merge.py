@@ -15,6 +15,7 @@ from zrun.formats.logs.follow import FileFollower, LogPosition
 AFTER_ERROR: Final = 40
 """Lines shown from the first error on."""
 _BEFORE_EXIT: Final = 10
+"""How many of its last lines are shown of a rank that has failed without logging an error."""
 _READ_AT_ONCE: Final = 32 << 20
 """The maximum bytes per read, across all files."""
 _SMALLEST_READ: Final = 1 << 16
@@ -27,7 +28,7 @@ class Expression(Protocol):
     def pattern(self) -> str: ...
 
     def search(self, text: str, /) -> object:
-        """None if it is not found."""
+        """Return a match, or None if the text has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +40,14 @@ class Filter:
     level: str | None = None
     """The minimum level."""
     oldest: str = ""
-    """RFC 3339 in UTC; lines carry times in the same form, so that text compares."""
+    """The earliest time to show, as RFC 3339 in UTC. A line's `ts` has the same form, so they compare as text."""
     grep: Expression | None = None
     stream: str | None = None
     longest_match: int | None = None
-    """Characters of a line on which `grep` is tried; None = all."""
+    """`grep` searches only this many characters of each line, or all of them with None."""
 
     def takes(self, line: Line) -> bool:
+        """Whether the line passes. `ranks` is not tested here, because it selects whole files."""
         if self.node is not None and line.get("node") != self.node:
             return False
         if self.stream is not None and line.get("stream") != self.stream:
@@ -57,6 +59,7 @@ class Filter:
         return self._matches(line)
 
     def _matches(self, line: Line) -> bool:
+        """Whether `grep` matches the message or, if the script has printed a JSON object, any of its `fields`."""
         if self.grep is None or self.grep.search(str(line.get("msg", ""))[: self.longest_match]):
             return True
         return "fields" in line and bool(self.grep.search(logs_files.full_text(line)[: self.longest_match]))
@@ -65,6 +68,7 @@ class Filter:
         return self.ranks is None or rank in self.ranks
 
     def of(self, ranks: list[int]) -> list[int]:
+        """Return those of `ranks` whose logs are wanted."""
         return [rank for rank in ranks if self.wants_rank(rank)]
 
 
@@ -114,14 +118,15 @@ def first_error(
     """
     for attempt in attempts:
         ranks = wanted.of(logs_files.ranks(folder, attempt))
-        causes = [rank for rank in ranks if (attempt, rank) in named]
+        cause_ranks = [rank for rank in ranks if (attempt, rank) in named]
         log_of = partial(folder.rank_log, attempt)
 
-        lines = _from_earliest_error(map(log_of, causes), count, wanted)
-        if causes and not lines:
-            has_any_error = bool(_from_earliest_error(map(log_of, causes), 1, Filter()))
+        lines = _from_earliest_error(map(log_of, cause_ranks), count, wanted)
+        if cause_ranks and not lines:
+            # Search again without the filter, to tell a rank without errors from one whose errors are filtered out.
+            has_any_error = bool(_from_earliest_error(map(log_of, cause_ranks), 1, Filter()))
             if not has_any_error:
-                lines = logs_files.tail(log_of(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
+                lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _BEFORE_EXIT), wanted.takes)
         if not lines:
             lines = _from_earliest_error(map(log_of, ranks), count, wanted)
         if lines:
@@ -130,6 +135,7 @@ def first_error(
 
 
 def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
+    """Return the lines from the first error on, of the one log in which that error is the earliest."""
     excerpts = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
     earliest = min(excerpts, key=lambda lines: _ts(lines[0])) if excerpts else []
     return [line for line in earliest if wanted.takes(line)]
@@ -185,15 +191,16 @@ class Follower:
             files = self._files.setdefault(attempt, {})
             for rank in self._wanted.of(logs_files.ranks(self._folder, attempt)):
                 files.setdefault(rank, FileFollower(self._folder.rank_log(attempt, rank)))
-            most = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
+            # The files share the budget of one read.
+            bytes_per_file = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
             lines += merge_by_time(
-                [list(filter(self._wanted.takes, follower.read(most))) for follower in files.values()]
+                [list(filter(self._wanted.takes, follower.read(bytes_per_file))) for follower in files.values()]
             )
         return lines
 
     @property
     def cursor(self) -> str:
-        """The read position as text without spaces, from which a new instance can resume."""
+        """The read position as `ATTEMPT,RANK:POSITION,RANK:POSITION,...`, from which a new instance can resume."""
         newest = max(self._files, default=0)
         parts = [f"{rank}:{follower.place.text()}" for rank, follower in self._files.get(newest, {}).items()]
         return f"{newest}," + ",".join(parts)

@@ -31,6 +31,7 @@ def log_line(program: str, level: str, msg: str, fields: Mapping[str, Any] | Non
     line |= {name: value for name, value in remaining.items() if name not in line}
     try:
         text = json.dumps(line, ensure_ascii=False, default=str)
+        # This only tests that the line can be written as UTF-8.
         text.encode()
     except (ValueError, UnicodeEncodeError):  # lone surrogates or circular references
         text = json.dumps({name: str(value) for name, value in line.items()})
@@ -47,6 +48,7 @@ class BestEffortLogger:
         with suppress(OSError):
             print(message, file=self._stream, flush=True)
 
+    # structlog calls the method that is named after the level.
     log = debug = info = warn = warning = msg
     fatal = failure = err = error = critical = exception = msg
 
@@ -71,17 +73,19 @@ class BackgroundLogger(BestEffortLogger):
         self._storage.finish()
         self._storage.close()
 
+    # The inherited aliases would still refer to the base class's `msg`.
     log = debug = info = warn = warning = msg
     fatal = failure = err = error = critical = exception = msg
 
 
 class Renderer:
-    """The last of structlog's processors."""
+    """The last of structlog's processors, which turns an event's fields into the JSON line."""
 
     def __init__(self, program: str) -> None:
         self._program = program
 
     def __call__(self, _log: Any, method: str, fields: MutableMapping[str, Any]) -> str:
+        # `method` is the name of the logging call, which is also the level except for these aliases.
         levels = {"exception": "error", "warn": "warning", "fatal": "critical"}
         msg = str(fields.pop("event", ""))
         return log_line(self._program, levels.get(method, method), msg, fields)

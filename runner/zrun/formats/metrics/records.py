@@ -34,6 +34,7 @@ class Record:
     step: int
     n: int
     values: dict[str, Value]
+    """The reported values by name, such as {"loss": 0.25}."""
 
     def to_line(self) -> bytes:
         fields = {"at": self.at, "attempt": self.attempt, "rank": self.rank, "step": self.step, "n": self.n}
@@ -62,8 +63,10 @@ def to_value(value: Any) -> Value:
         return float(value) if math.isfinite(value) else str(float(value))
     converted: Value
     if value is None or isinstance(value, int):
+        # An integer beyond 64 bits, such as a count of FLOPs, becomes a float.
         converted = limit_integers(value)
     else:
+        # `encodable` escapes the characters that UTF-8 cannot store.
         converted = encodable(shorten_strings(str(value), LONGEST_TEXT))
     return converted
 
@@ -80,7 +83,7 @@ def list_files(folder: RunFolder) -> list[Path]:
 
 
 def read_records(files: Iterable[Path]) -> Iterator[Record]:
-    """Yield the records of several nodes, merged by time. Raises OSError."""
+    """Yield the records of several nodes, merged by attempt and then by time. Raises OSError."""
     return heapq.merge(*map(_read_file, files), key=attrgetter("attempt", "at"))
 
 
@@ -89,13 +92,15 @@ def _read_file(path: Path) -> Iterator[Record]:
     newest: dict[tuple[int, int], Record] = {}
     for record in filter(None, map(Record.parse, _read_lines(path))):
         before = newest.get((record.attempt, record.rank))
-        if before is None or record.n > before.n or record.at > before.at:  # a rank that re-executes counts again
+        # A repeated line has neither a higher count nor a later time. The count alone would not tell, because it
+        # starts again if a rank re-executes itself.
+        if before is None or record.n > before.n or record.at > before.at:
             newest[record.attempt, record.rank] = record
             yield record
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:
-    """The file is open only during each read, because a job may have more nodes than a process has descriptors."""
+    """Yield a file's lines. It is reopened for each block, since a job may have more nodes than can be open at once."""
     offset = 0
     while True:
         with os.fdopen(open_plain(path), "rb") as file:

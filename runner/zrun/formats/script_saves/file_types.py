@@ -18,14 +18,17 @@ from zrun.formats.checkpoint.safetensors import parse_header
 
 _STATE_SUFFIXES: Final = {".pt", ".pth", ".ckpt", ".safetensors", ".distcp"}
 _DATA_SUFFIXES: Final = {"", ".bin", ".pkl", ".pickle", ".npz", ".npy", ".msgpack", ".joblib", ".tar", ".gz", ".json"}
+"""Files with these suffixes may hold anything, so the rest of their name decides."""
 _CHECKPOINT: Final = re.compile(r"ckpt|checkpoint|snapshot|resume|(?<![a-z])(last|latest)(?![a-z])", re.IGNORECASE)
 _MODEL: Final = re.compile(r"model|weights|state|optim", re.IGNORECASE)
 _TEMPORARY: Final = re.compile(
     r"^\.?tmp|[._-](tmp|incomplete)(?![a-z])|\.(temp|part|partial|new)(?![a-z])|[_-](temp|partial)(\.[a-z]+)*$",
     re.IGNORECASE,
 )
+"""Matches names such as `tmpab12`, `last.pt.tmp`, `last.pt.part` and `last_temp.pt`."""
 _METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
 _MAX_VALUES: Final = 100_000
+"""The limit on the number of nested values that `contents_of` looks at."""
 
 
 class Kind(IntEnum):
@@ -65,6 +68,7 @@ def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
         elif hasattr(type(member), "requires_grad") and not member.is_nested:
             shapes.add(tuple(member.shape))
 
+    # Both are sets of shapes, so many layers of one shape count once.
     saved_elements = sum(map(math.prod, shapes & trained))
     trained_elements = sum(map(math.prod, trained))
     if 10 * saved_elements >= trained_elements:  # a tenth is enough, because it may be one of several models
@@ -82,12 +86,13 @@ def kind_of_name(path: Path) -> Kind:
         return Kind.STATE
     if path.name in {"checkpoint.json", "ckpt.json", "state.json"}:
         return Kind.STATE
+    # `.metadata` is the index of a checkpoint of torch.distributed.checkpoint.
     accompanies = path.name == ".metadata" or _CHECKPOINT.search(f"{path.parent.name}/{path.name}")
     return Kind.AUXILIARY if accompanies else Kind.OTHER
 
 
 def kind_of_value(value: object, path: Path) -> Kind:
-    """Classify a `torch.save(value, path)`."""
+    """Classify a `torch.save(value, path)`. A dict or a module is state; a bare tensor only if its name says so."""
     parts = value if isinstance(value, list | tuple) else [value]
     structured = any(isinstance(part, Mapping) or hasattr(type(part), "state_dict") for part in parts)
     return Kind.STATE if structured or is_named_checkpoint(path) or _MODEL.search(path.name) else Kind.AUXILIARY
@@ -99,6 +104,7 @@ def may_accompany(path: Path) -> bool:
 
 
 def is_metrics(name: str) -> bool:
+    """Whether the name is that of a table or log of metrics, such as `loss.csv` or a TensorBoard file."""
     return _METRICS.search(name) is not None
 
 
@@ -118,6 +124,7 @@ def is_complete(path: Path) -> bool:
     try:
         return reads.retry(lambda: _has_its_end(path))
     except OSError as error:
+        # ABSENT has the errors which say that there is no such file.
         return not isinstance(error, reads.ABSENT)
 
 
@@ -125,6 +132,7 @@ def _has_its_end(path: Path) -> bool:
     if path.suffix == ".safetensors":
         return is_complete_safetensors(path)
     if path.suffix == ".distcp":
+        # torch.distributed.checkpoint writes this index after all shards.
         return reads.exists(path.with_name(".metadata"))
     with path.open("rb") as file:
         magic = file.read(2)
@@ -133,6 +141,7 @@ def _has_its_end(path: Path) -> bool:
 
     from zrun.formats.script_saves.torch_archive import lacks_records  # imports zipfile, which slows a rank's start
 
+    # A well-formed archive may still lack members without which torch cannot load it.
     return reads.is_complete_zip(path) and not lacks_records(path)
 
 

@@ -34,17 +34,19 @@ class SaveId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SavedFile:
+    """A file that the script has written, with the attempt and the rank that wrote it last."""
+
     attempt: int
     rank: int
     kind: Kind
     save: SaveId | None = None
-    """None if the file was written before the first step or in the background, so that its weights are unknown."""
+    """The save whose weights the file holds. None if that is unknown, as for a write in the background."""
     step: int = 0
     """The steps that were complete when its writing began."""
 
 
 Files = dict[Path, SavedFile]
-"""By real path, oldest first."""
+"""Saved files by their resolved paths, in the order in which they got those paths."""
 
 
 def replay(entries: Sequence[Entry]) -> Files:
@@ -77,7 +79,7 @@ def replay(entries: Sequence[Entry]) -> Files:
 
 
 def without_put_back(entries: Sequence[Entry]) -> list[Entry]:
-    """Drop the removals in a set-up that zrun has undone."""
+    """Return the entries without those `removed` events of a set-up whose file zrun has put back since."""
     undone = {(entry["removed_in"], entry["path"]) for entry in entries if entry["event"] == PUT_BACK}
 
     def is_undone(entry: Entry) -> bool:
@@ -87,6 +89,7 @@ def without_put_back(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def save_of(entry: Entry) -> SaveId | None:
+    """Return the save whose weights the entry's file holds, if known. It is stored as [attempt, step]."""
     return SaveId(*entry["save"]) if entry.get("save") else None
 
 
@@ -104,15 +107,15 @@ def checkpoints(files: Files) -> Files:
     """Return the files that hold training state or, if there are none, the auxiliary ones."""
     # The kinds rise from OTHER (0, such as a log) over AUXILIARY (such as a bare tensor) to STATE.
     files = {path: file for path, file in files.items() if file.kind != Kind.OTHER}
-    final = {path: file for path, file in files.items() if not is_temporary(path)}
-    if not final:  # temporary names count only if there are no others
-        final = files
-    best = max((file.kind for file in final.values()), default=None)
-    return {path: file for path, file in final.items() if file.kind is best}
+    candidates = {path: file for path, file in files.items() if not is_temporary(path)}
+    if not candidates:  # temporary names count only if there are no others
+        candidates = files
+    highest_kind = max((file.kind for file in candidates.values()), default=None)
+    return {path: file for path, file in candidates.items() if file.kind is highest_kind}
 
 
 def last_step(entries: list[Entry], attempt: int) -> int | None:
-    """Return the last step that the entries have of an attempt, or None if no process of it has trained."""
+    """Return the highest step in an attempt's entries, or None if none of its ranks has reached a step."""
     of_attempt = [entry for entry in entries if entry["attempt"] == attempt]
     if not any(entry["event"] == "stepped" for entry in of_attempt):
         return None

@@ -29,17 +29,18 @@ FALLBACK: Final = ".zrun-preserved"
 _BLOCK_BYTES: Final = 1 << 20
 
 Means = Callable[[Path, Path], object]
-"""Gets a path's content to a place: `move`, `link` or `copy`. Raises OSError."""
+"""A function `(path, place)` that takes a file's content to a place: `move`, `link` or `copy`. Raises OSError."""
 move: Final[Means] = os.rename
 
 
 def places(store: Path, name: Path, beside: Path) -> list[Path]:
     """Return the places for `name`: in the `store`, and then in the folder `beside`."""
+    # The store's parent is the run directory, which is named after the job's id.
     return [store / name, beside / FALLBACK / store.parent.name / name]
 
 
 def name_in(attempt: int, path: Path, workdir: Path) -> Path:
-    """Return the name of a file as that attempt has left it."""
+    """Return the relative name for a file as `attempt` has left it. A file outside `workdir` keeps its whole path."""
     return f"attempt-{attempt}" / path.relative_to(workdir if path.is_relative_to(workdir) else path.anchor)
 
 
@@ -50,6 +51,7 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
     """
     failure = OSError(f"no place for {path}")
     for place, transfer in product(candidates, means):
+        # Once any place exists, by this loop or by another rank, the remaining combinations do nothing.
         if not any(map(os.path.lexists, candidates)):
             try:
                 place.parent.mkdir(parents=True, exist_ok=True)
@@ -78,6 +80,7 @@ def copy(path: Path, place: Path) -> None:
     unfinished = _temporary_name(place)
     try:
         shutil.copy2(path, unfinished)
+        # A link is tried first because, unlike a rename, it fails if another rank has just filled the place.
         keep(unfinished, [place], link, move)
     finally:
         unfinished.unlink(missing_ok=True)
@@ -89,7 +92,7 @@ def means_against(*, in_place: bool) -> tuple[Means, ...]:
 
 
 def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
-    """Move `place` to `path`, and what is in the way to one of the places `displaced`. Raises OSError."""
+    """Move `place` back to `path`. A file that is in the way goes to one of the places `displaced`. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     if reads.exists(path, follow_links=False):
         if any(map(os.path.lexists, displaced)):
@@ -101,10 +104,10 @@ def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
 def copy_back(place: Path, path: Path, size: int) -> None:
     """Give `path` the first `size` bytes of `place`. It writes in place, because the script may have the file open."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with place.open("rb") as old, os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as new:
-        while block := old.read(min(_BLOCK_BYTES, size - new.tell())):
-            new.write(block)
-        new.truncate()
+    with place.open("rb") as kept_file, os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as script_file:
+        while block := kept_file.read(min(_BLOCK_BYTES, size - script_file.tell())):
+            script_file.write(block)
+        script_file.truncate()
 
 
 def is_folder(path: Path) -> bool:

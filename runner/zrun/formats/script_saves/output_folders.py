@@ -3,9 +3,11 @@
 Some scripts refuse to start if their output folder exists, so they would fail at every restart. zrun then moves the
 folder aside to another name, its *place*, until the script is past that check.
 
-The ledger names the place before the rename, and every later step is one rename too. So whoever finds that place
-finishes the work after a kill: a rank, the agent once the ranks have gone, or the next attempt. They take turns, by a
-lock and a claim in the run directory.
+The *ledger* is the ranks' log of file operations. It lies in `ledger.node_dir`, whose parent is the run directory.
+
+The place is recorded there before the rename, and every later step is a single rename too. So after a kill, whoever
+finds the place can finish the work: a rank, the agent once the ranks have gone, or the next attempt. They take turns;
+see `_turn`.
 """
 
 import fcntl
@@ -24,31 +26,37 @@ from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Ledger
 
 _ASIDE: Final = "output-aside"
+"""A ledger event: `node` is about to rename `path` to `place`."""
 _BACK: Final = "output-back"
-"""The two names above are ledger events."""
+"""A ledger event: the files of `place` are about to be moved back."""
 _LOCK: Final = "output-aside.lock"
-"""It exists only in a job that has set a folder aside."""
+"""A file in the run directory. It exists only in a job that has set a folder aside."""
 _CLAIM_WAIT_S: Final = 60.0
 _CLAIM_POLL_S: Final = 0.05
 
 
 def place_of(folder: Path, ledger: Ledger) -> Path:
-    """Return the name that `folder` has during the set-up of the ledger's attempt."""
+    """Return the name that `folder` has during the set-up of the ledger's attempt: `out.aside-JOB-ATTEMPT`."""
     return folder.with_name(f"{folder.name}.aside-{ledger.node_dir.parent.name}-{ledger.attempt}")
 
 
 def set_aside(folder: Path, ledger: Ledger) -> bool:
-    """Rename a folder or a file unless another rank was first, and return whether this one has. Raises OSError."""
+    """Rename a folder or a file to its place, and return whether this call has done so. Raises OSError.
+
+    One rank of each node tries, because each node may have such a folder on its own disk.
+    """
     place = place_of(folder, ledger)
     record = {"path": str(folder), "place": str(place), "node": ledger.node_dir.name}
     with _turn(ledger):
         entries = [entry for entry in ledger.read() if entry.get("place") == str(place)]
         if any(entry["event"] == _BACK or entry["node"] == record["node"] for entry in entries):
-            return False  # what has that name now is the new attempt's
+            # The files are back already, or this node has had its turn. The folder now belongs to the new attempt.
+            return False
 
         ledger.append(_ASIDE, **record)
         if not ledger.is_written:
             raise OSError("zrun cannot record that in the run directory")
+        # On shared storage, the place exists if another node was first.
         if os.path.lexists(place) or folder.is_symlink() or not folder.exists():
             return False
         folder.rename(place)
@@ -56,7 +64,7 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
 
 
 def left_aside(ledger: Ledger) -> dict[Path, Path]:
-    """Return the folder of each place that exists, and that is of the ledger's attempt or an earlier one."""
+    """Return {place: original path} for all that the ledger's attempt, or an earlier one, has left aside."""
     if not reads.exists(ledger.node_dir.parent / _LOCK):
         return {}
     entries = [entry for entry in ledger.read() if entry["event"] == _ASIDE and entry["attempt"] <= ledger.attempt]
@@ -66,13 +74,15 @@ def left_aside(ledger: Ledger) -> dict[Path, Path]:
 def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path], bool] = lambda _: False) -> str:
     """Move all of `place` into `folder`. Return what to tell the user, or "" if another process was first.
 
-    Where both have a file, the earlier one gets the name unless it `yields`, and the other goes to the store.
+    If the set-up has written a file again, the version from `place` gets the name, unless `yields(path)` is true. The
+    other version is moved to zrun's store of kept files.
 
     Raises:
         OSError: If a part stays at `place`.
 
     """
     name = Path(f"displaced-{ledger.attempt}-{secrets.token_hex(3)}")
+    # There are two candidates: one in the run directory, and one beside the folder in case a rename cannot get there.
     stores = kept_files.places(ledger.node_dir.parent / kept_files.STORE, name, folder.parent)
     with _turn(ledger):
         if not reads.exists(place):
@@ -81,13 +91,14 @@ def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path],
         _merge(place, folder, [store / folder.name for store in stores], yields)
 
     message = f"the files of {place.name} are back in {folder}"
+    # For a store that was never created, `files_of` returns only the store's own path.
     if used_stores := [str(store) for store in stores if any(path != store for path in kept_files.files_of(store))]:
         return f"{message}. Where the set-up wrote a file again, the other version is in {' and '.join(used_stores)}"
     return message
 
 
 def put_back_all(ledger: Ledger) -> None:
-    """Undo what attempts have left that ended in their set-up. Raises OSError."""
+    """Put back every folder that is still aside because its attempt ended during the set-up. Raises OSError."""
     for place, folder in left_aside(ledger).items():
         put_back(place, folder, ledger)
 
@@ -127,6 +138,7 @@ def _turn(ledger: Ledger) -> Iterator[None]:
 
 
 def _take_claim(claim: Path, node: str) -> bool:
+    """Return whether this node may go ahead. The claim is a symbolic link whose target is its owner's node name."""
     try:
         claim.symlink_to(node)  # one operation creates it and names its owner
     except FileExistsError:

@@ -46,7 +46,7 @@ class Save:
     files: dict[Path, Kind] = field(default_factory=dict)
     """Its files that no later save has replaced or removed."""
     holds: dict[Path, Holds] = field(default_factory=dict)
-    """What each file holds, if zrun has seen its contents."""
+    """Whether each file has weights, an optimizer's state or neither, if zrun has seen its contents."""
     layout: set[Path] = field(default_factory=set)
     """All its files, under the names that they had when it ended."""
     created: set[Path] = field(default_factory=set)
@@ -54,6 +54,7 @@ class Save:
     folders: set[Path] = field(default_factory=set)
     """The directories that it created."""
     writers: set[int] = field(default_factory=set)
+    """The ranks that have written a file or made a folder."""
     continued: set[int] = field(default_factory=set)
     """The ranks that went on to complete another step."""
     world_size: int | None = None
@@ -72,10 +73,10 @@ class Save:
 
     @property
     def state_files(self) -> list[Path]:
-        """Its files with training state, except temporary ones. A copy of the best model counts only if it is alone."""
-        final = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
-        final = [path for path in final if not self.is_side_file(path)]
-        return [path for path in final if not OCCASIONAL.search(path.name)] or final
+        """The files with training state, except temporary ones. A copy of the best model counts only if it is alone."""
+        candidates = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
+        candidates = [path for path in candidates if not self.is_side_file(path)]
+        return [path for path in candidates if not OCCASIONAL.search(path.name)] or candidates
 
     def is_side_file(self, path: Path) -> bool:
         """Whether the file is no part of the checkpoint, although it was written with it, like `eval/scores.pt`.
@@ -114,9 +115,10 @@ class _Replay:
         self._world_sizes = world_sizes
         self._owners: dict[Path, Save] = {}
         self._loaded: dict[int, dict[Path, SaveId | None]] = {}
-        """The files that each attempt has resumed from, until its first step."""
+        """attempt -> each file that it has resumed from -> that file's save. Kept until its first step."""
 
     def apply(self, entry: Entry) -> None:
+        # This is the id of the save to which the operation would belong. No such save need exist.
         current = SaveId(entry["attempt"], entry.get("step", 0))
         is_in_training = bool(current.step) and not entry.get("setup")
         match entry["event"]:
@@ -172,9 +174,11 @@ class _Replay:
         # If the script has resumed from the save without this file, then the save does not need it.
         loaded = self._loaded.get(current.attempt, {})
         is_spare = owner.id in loaded.values() and path not in loaded
+        # A release by the owner itself does not damage it.
         self._release(path, by=owner if is_spare else self.saves.get(current))
 
     def _move(self, entry: Entry, current: SaveId) -> None:
+        """Follow a rename. The file stays with its save, and any file that it overwrites is released."""
         source = Path(entry["path"])
         owner = self._owners.get(source)
         if owner is None:
@@ -214,13 +218,16 @@ def missing(save: Save, saves: Sequence[Save]) -> str | None:
 
 
 def extra_files(save: Save, saves: Sequence[Save]) -> list[Path]:
-    """Return the state files of an unfinished save without which similar saves were finished, such as a final model."""
+    """Return the state files of an unfinished save that not all similar saves had, such as a final model."""
     required = _required(save, saves)
     return [path for path in save.state_files if pattern(path) not in required] if required else []
 
 
 def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
-    """Return the patterns of the files that an unfinished save is known to need."""
+    """Return the patterns of the files that an unfinished save is known to need, each with its count.
+
+    The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
+    """
     if save.finished or not save.foreground:
         return Counter()
 
@@ -233,11 +240,13 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
         other_patterns = _patterns({path for path in other.layout if not other.is_side_file(path)})
         # Two saves are similar if they have a kind of file or of folder in common.
         if own_patterns & other_patterns or own_folders & {pattern(path.parent) for path in other.layout}:
+            # For Counters, `&` keeps the smaller count of each pattern.
             required = other_patterns if required is None else required & other_patterns
     return required or Counter()
 
 
 def _patterns(paths: set[Path]) -> Counter[str]:
+    """Count the files by pattern, without temporary files and copies of the best model."""
     return Counter(pattern(path) for path in paths if not _is_staged(path) and not OCCASIONAL.search(path.name))
 
 

@@ -27,8 +27,10 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
     is_in_one_folder = len({path.parent for path in (*save.files, *save.lost)}) < 2
     if is_in_one_folder:
         return save
+
     files = save.state_files
     optimizer_folders = dict.fromkeys(path.parent for path in files if _has_optimizer(save, path))
+    # These are all folders that have weights anywhere below them.
     weight_folders = {folder for path in files if _has_weights(save, path) for folder in path.parents}
     if not optimizer_folders or not weight_folders:
         return save
@@ -38,6 +40,7 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
     has_folder_per_rank = len(set(map(pattern, roots))) < len(roots)
     if has_folder_per_rank:
         return save
+
     # Prefer a folder that is not named as the best model, and then the deepest one.
     root = min(roots, key=lambda folder: (bool(OCCASIONAL.search(folder.name)), -len(folder.parts)))
     if _is_part_of_larger(root, save, saves) or not _is_rest_dispensable(root, save):
@@ -48,6 +51,7 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
 
 
 def _has_optimizer(save: Save, path: Path) -> bool:
+    """Whether the file holds an optimizer's state. That is assumed for a shard of torch.distributed.checkpoint."""
     return path.suffix == ".distcp" or Holds.OPTIMIZER in save.holds.get(path, Holds(0))
 
 
@@ -57,6 +61,7 @@ def _has_weights(save: Save, path: Path) -> bool:
 
 
 def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) -> Path:
+    """Return the nearest folder, from `optimizer_folder` upwards, that has weights below it."""
     root = next(folder for folder in (optimizer_folder, *optimizer_folder.parents) if folder in weight_folders)
     if root.parent / "latest" in save.layout:  # DeepSpeed is given the directory above its files
         return root.parent
@@ -64,7 +69,11 @@ def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) ->
 
 
 def _is_part_of_larger(root: Path, save: Save, saves: Sequence[Save]) -> bool:
-    """Whether the script has made a folder above `root` for this save alone, as in step-20/actor."""
+    """Whether `root` is only one part of a checkpoint, as `step-20/actor` is beside `step-20/critic`.
+
+    The sign is a folder above `root` that a save has created, and in which no other save has files.
+    A `root` that is itself on record as the new folder of a save stands alone.
+    """
     new_folders = {folder for other in saves for folder in other.folders}
     if root in new_folders:
         return False
@@ -83,12 +92,14 @@ def _is_rest_dispensable(root: Path, save: Save) -> bool:
 
     originals = {path.name: path for path in files if path.is_relative_to(root)}
     for path in outside:
+        # The state of a second optimizer would be needed for a resume. A lost file cannot be shown to be a copy.
         if _has_optimizer(save, path) and (path in save.lost or not _is_copy(path, originals.get(path.name))):
             return False
     return True
 
 
 def _is_copy(path: Path, original: Path | None) -> bool:
+    """Whether the file seems to be a copy of its namesake in the root. Only the sizes are compared."""
     try:
         return original is not None and path.stat().st_size == original.stat().st_size
     except FileNotFoundError:

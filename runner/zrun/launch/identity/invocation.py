@@ -21,8 +21,9 @@ from zrun.spec.job import JobSpec
 from zrun.spec.secret_values import select_secrets
 
 _ARRAY_TASK: Final = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "SGE_TASK_ID", "LSB_JOBINDEX")
+"""The variables in which schedulers give the index of a task in a job array."""
 _COPY: Final = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
-"""These number the nodes of a job with several, and otherwise the copies of a command."""
+"""The variables that number the processes which a scheduler starts together; see `which_copy`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,24 +65,28 @@ class Invocation:
         reader = Reader(Path(spec.workdir), environment, began)
         caller_words: list[Value] = []
         if caller is not None:
+            # `by_command` marks words that a running command has chosen, and that may name files which it has written.
+            # That holds for a launch's words, but not for those that the user has typed.
             caller_words = Reader(caller.workdir, environment, began).words(caller.words, by_command=False)
         words = [*caller_words, *reader.words(spec.run, by_command=caller is not None)]
         variables = read_variables(reader, spec, environment, caller.added if caller else frozenset())
 
-        place = None if caller is None else [str(caller.workdir), len(caller_words)]
+        caller_settings = None if caller is None else [str(caller.workdir), len(caller_words)]
         return cls(
-            identity=Identity(digest([place, *settings_of(spec, environment)]), words, variables),
-            caller=Identity(digest([place, which_copy(spec, environment)]), caller_words),
+            identity=Identity(digest([caller_settings, *settings_of(spec, environment)]), words, variables),
+            caller=Identity(digest([caller_settings, which_copy(spec, environment)]), caller_words),
             dated=frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
         )
 
     @property
     def own_words(self) -> list[Value]:
+        """The words without those of the caller."""
         return self.identity.words[len(self.caller.words) :]
 
     def written_files(self, workdir: Path) -> set[Path]:
         """Return the files that the command has written, and whose contents are part of the identity."""
         values = (*self.identity.words, *self.identity.variables.values())
+        # Of `--config=a.yaml`, only the part after the `=` is the path.
         return {workdir / value.text.rpartition("=")[2] for value in values if value.is_written}
 
 
@@ -93,6 +98,7 @@ def read_variables(
     # A name may not be valid UTF-8, so it is stored with escapes: `ascii` without its quotes.
     return {
         ascii(name)[1:-1]: reader.value(text, name, by_command=name in by_command)
+        # `counting` drops the variables that are no part of an identity. Secrets within the other values are masked.
         for name, text in hide_variables(counting(environment), secrets).items()
         if name not in spec.secret_names
     }
@@ -111,7 +117,7 @@ def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | N
     If `srun -n 4` runs a single-node job four times, each copy needs a run of its own, so the task's number counts. If
     the four tasks are the nodes of one job, they share a run, and the number is left out.
     """
-    task = [variables.get(name) for name in _ARRAY_TASK]
-    # The job's nodes are only some of the step's tasks, so the step may hold other jobs too.
+    array_task = [variables.get(name) for name in _ARRAY_TASK]
+    # The job's nodes are only some of the tasks of this `srun`, which may thus be running other jobs too.
     is_part_of_step = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
-    return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1 or is_part_of_step]]
+    return [array_task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1 or is_part_of_step]]

@@ -55,6 +55,8 @@ class Kind(StrEnum):
 
 
 class Word(msgspec.Struct, frozen=True, array_like=True):
+    """One argument, as an old release has recorded it."""
+
     digest: str
     kind: Kind
 
@@ -66,7 +68,7 @@ def changed_variables(
 
     Args:
         recorded: The digests in the run's command.json.
-        job: The run's id.
+        job: The run's id, with which those digests are salted.
         now: The variables that count today.
         left_out: The variables that were not recorded because their values looked new.
 
@@ -75,6 +77,7 @@ def changed_variables(
     changed = counting(dict.fromkeys(recorded, "")).keys() - now.keys()
     for name, value in now.items():
         if name in left_out:
+            # There is no old value to compare with. Accept today's if it has a changing part too, such as a time.
             is_same = value.shape != value.text and not value.is_written
         else:
             is_same = bool(_UNRECORDED.fullmatch(name)) or recorded.get(name) == digest([job, value.text])
@@ -84,7 +87,10 @@ def changed_variables(
 
 
 def compare_words(recorded: Sequence[Word], now: Sequence[Value], read: Collection[str]) -> Differences | None:
-    """Compare the words of a launch. `read` holds the digests of the settings files that its ranks have read."""
+    """Return the positions at which a launch's words differ, or None if their number does.
+
+    `read` holds the digests of the settings files that the old run's ranks have read.
+    """
     if len(recorded) != len(now):
         return None
 
@@ -101,6 +107,7 @@ def _may_differ(word: Word, value: Value, read: Collection[str]) -> bool:
     if word.kind is Kind.FIXED or value.shape == value.text:
         return False
     if word.kind is Kind.INPUT and value.content:
+        # The old record has no digest of the file, so compare with what the ranks have read.
         with suppress(OSError):
             return hashlib.sha256(Path(value.text.rpartition("=")[2]).read_bytes()).hexdigest() in read
         return False

@@ -31,11 +31,14 @@ from zrun.launch.identity.allocation import Allocation
 from zrun.launch.identity.values import Value, digest
 
 _PORT: Final = re.compile(r"""((?<![a-z])port["']?\s*[=:\s]\s*["']?)\d{4,5}(?![\w.])""", re.IGNORECASE)
+"""Matches `port=29500`, `port 29500` or `"port": 29500`. Group 1 is all that precedes the number."""
 _ADDRESS: Final = re.compile(r"(?<![\w.-])(?P<scheme>tcp://)?(?P<host>[\w.-]+|\[[\da-f:]+\]):\d{4,5}(?![\w.])")
+"""Matches `HOST:PORT`, with or without `tcp://`."""
 _IP_ADDRESS: Final = re.compile(r"(?<![\w.])\d{1,3}(\.\d{1,3}){3}(?![\w.])")
 _NAMED_AFTER_NODE: Final = re.compile(r"(?<!/)[/_.-]<node|<node[^>]*>[/_.-]")
-"""A node's name as a part of a longer one, which may be that of a result."""
+"""Matches a masked node name within a longer name, as in `out-<node>`, under which results may be stored."""
 _DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/")
+"""How the paths begin that a shell passes for `<(command)`."""
 _SHARED_ROOT: Final = Path("/tmp")  # noqa: S108 - nothing is written there
 _TEMPORARY: Final = "<temporary>"
 _STAMPED_BEFORE_S: Final = 600.0
@@ -59,21 +62,24 @@ class Reader:
         self._began = began
 
         # A time in a value counts as "now" if it lies between these two.
-        allocated = variables.get("SLURM_JOB_START_TIME", "")
-        self._earliest = min(began - _STAMPED_BEFORE_S, int(allocated) if allocated.isdecimal() else began)
+        allocation_start = variables.get("SLURM_JOB_START_TIME", "")
+        self._earliest = min(
+            began - _STAMPED_BEFORE_S, int(allocation_start) if allocation_start.isdecimal() else began
+        )
         self._latest = time.time() + 1
 
         roots = (variables.get("SLURM_TMPDIR"), variables.get("TMPDIR"), str(_SHARED_ROOT))
         self._temporary = [Path(root) for root in roots if root and root.startswith("/")]
 
-        name = socket.gethostname()
+        host_name = socket.gethostname()
         machines = (variables.get("MASTER_ADDR"), variables.get("SLURM_JOB_NODELIST"))
-        self._machines = {"localhost", name, name.partition(".")[0], *filter(None, machines)}
+        self._machines = {"localhost", host_name, host_name.partition(".")[0], *filter(None, machines)}
         self._node_list = variables.get("SLURM_JOB_NODELIST", "")
         self._allocation = Allocation(self._node_list)
 
     def words(self, words: Sequence[str], *, by_command: bool) -> list[Value]:
         """Read the words of a command line. Each is named after the option before it, if there is one."""
+        # For `--port 29617`, the names are "" and `--port`.
         options = (before if before.startswith("-") else "" for before in ("", *words))
         return [self.value(word, option, by_command=by_command) for word, option in zip(words, options, strict=False)]
 
@@ -118,8 +124,10 @@ class Reader:
             return self._as_folder(text, path, root)
 
         is_written = by_command and path.lstat().st_mtime >= self._began
+        # For a link that the command has just made, the target's path stands for the content.
         if is_written and path.is_symlink():
             return Value(text, text, digest(str(path.resolve())), is_written=True)
+        # A file that is still open for writing, such as the log of `tee`, has no settled content.
         if not path.is_file() or not (is_written or root) or contents.is_being_written(path):
             return None
 
@@ -136,21 +144,25 @@ class Reader:
         return None if is_of_project else root
 
     def _as_folder(self, text: str, path: Path, root: Path) -> Value | None:
-        """Return the value if a scheduler or mktemp has named a part of the path. The parts below that one count."""
+        """Return the value of a temporary path that is no file, or None if the user has chosen its whole name.
+
+        Only the part that a scheduler or `mktemp -d` has named is masked. The names below it still count.
+        """
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
         is_private_folder = bool(parts) and top.is_dir() and stat.S_IMODE(top.stat().st_mode) == 0o700
         if is_private_folder and not self._workdir.is_relative_to(top):  # as `mktemp -d` makes it
             parts[0] = _TEMPORARY
         elif root == _SHARED_ROOT:
+            # A path like /tmp/my-run is the same next time. Below $TMPDIR, the root itself may change with each job.
             return None
 
         shape = moments.mask_times("/".join([_TEMPORARY, *parts]), self._earliest, self._latest)
-        # The directory itself holds everyone's temporary files.
+        # Without `parts`, the path is the root itself. That holds everyone's temporary files, so it gets no digest.
         return Value(text, shape, contents.of_folder(path, self._without_ports) if parts else "", is_place=True)
 
     def _is_input(self, text: str) -> bool:
-        """Whether a name with a recent time is that of an earlier command's result."""
+        """Whether the text names a file or a non-empty folder from before this command, such as an earlier result."""
         with suppress(OSError, ValueError):
             path = self._workdir / text
             is_older = path.stat().st_mtime < self._began - _PREPARED_BEFORE_S

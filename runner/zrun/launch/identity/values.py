@@ -37,7 +37,11 @@ class Value(msgspec.Struct, frozen=True, array_like=True):
     is_place: bool = False
 
     def is_same(self, earlier: "Value") -> bool:
-        """Whether the text is equal, or else the shape and content. A file written both times needs equal content."""
+        """Whether the two values stand for the same thing.
+
+        Equal texts do, unless the command has written that file both times, with different contents. Different texts do
+        if their shapes and contents are equal.
+        """
         if self.text == earlier.text:
             return self.content == earlier.content or not (self.is_written and earlier.is_written)
         return (self.shape, self.content) == (earlier.shape, earlier.content)
@@ -78,25 +82,26 @@ class Identity(msgspec.Struct, frozen=True):
     variables: dict[str, Value] = {}
 
     def hidden(self, salt: str) -> "Identity":
-        """Return the identity in the form in which it is stored."""
+        """Return the identity as it is stored, with digests for its texts. The `salt` is the run's id."""
         variables = {name: value.hidden(salt) for name, value in self.variables.items()}
         return Identity(self.settings, [word.hidden(salt) for word in self.words], variables)
 
     def compare(self, earlier: "Identity") -> Differences | None:
-        """Return None if the two have too little in common to name their differences."""
+        """Return how this identity differs, or None if it has other settings or another number of words."""
         if self.settings != earlier.settings or len(self.words) != len(earlier.words):
             return None
-        words = list(zip(self.words, earlier.words, strict=True))
-        shared = {
+        word_pairs = list(zip(self.words, earlier.words, strict=True))
+        variable_pairs = {
             name: (now, earlier.variables[name]) for name, now in self.variables.items() if name in earlier.variables
         }
         return Differences(
-            tuple(position for position, (now, before) in enumerate(words) if not now.is_same(before)),
+            tuple(position for position, (now, before) in enumerate(word_pairs) if not now.is_same(before)),
             self.changed_variables(earlier),
-            any(now.has_moved(before) for now, before in (*words, *shared.values())),
+            any(now.has_moved(before) for now, before in (*word_pairs, *variable_pairs.values())),
         )
 
     def changed_variables(self, earlier: "Identity") -> tuple[str, ...]:
+        """Return the names of the variables that were changed, added or removed."""
         shared = self.variables.keys() & earlier.variables.keys()
         changed = {name for name in shared if not self.variables[name].is_same(earlier.variables[name])}
         added = self.variables.keys() - shared
