@@ -59,7 +59,7 @@ class GpuRuns:
         self._overrides = overrides
         self._script = str(shutil.copy(scripts / "gpu_check.py", folder))  # its neighbours would shadow other modules
 
-        self._file = folder / "job.yaml"
+        self._job_file = folder / "job.yaml"
         fields = {
             "name": "doctor",
             "run": [self._script],
@@ -68,8 +68,8 @@ class GpuRuns:
             "checkpoint": {"memory_every": "20 steps", "memory_overlap": True},
             "watchdog": {"patience": "10s"},
         }
-        self._file.write_text(json.dumps(fields))
-        self.spec = load_job(self._file, overrides=overrides)
+        self._job_file.write_text(json.dumps(fields))
+        self.spec = load_job(self._job_file, overrides=overrides)
         self._python = self.spec.python or default_python()
 
         # Leave out the variables of an enclosing launcher or cluster, so that each run is a local job of its own.
@@ -82,13 +82,13 @@ class GpuRuns:
 
     def find_gpus(self) -> tuple[list[str], str]:
         """Return the names of the GPUs that the job's torch can use with NCCL, and the error if it cannot tell."""
-        place = self._new_place("gpus")
+        place = self._new_run_folder("gpus")
         error = self._run(place, [[self._python, self._script, "describe", str(place)]])
         return _read(place / "gpus.json") or [], error
 
     def node_check(self, gpus: int) -> Outcome:
         """Test computation and an all-reduce, with one process for each GPU."""
-        place = self._new_place("node-check")
+        place = self._new_run_folder("node-check")
         port = str(free_port())
         command = [self._python, str(self._node_check), "127.0.0.1", port]
         # The remaining arguments are the rank, the world size, the GPU's index and the time limit.
@@ -96,7 +96,7 @@ class GpuRuns:
 
     def under_torchrun(self, ranks: int) -> Outcome:
         """Train the same script without zrun, as the reference for the other runs."""
-        place = self._new_place("torchrun")
+        place = self._new_run_folder("torchrun")
         launcher = [self._python, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
         command = [*launcher, f"--master-port={free_port()}", self._script, "plain", str(place)]
         return _collect(place, ranks, self._run(place, [command]))
@@ -106,7 +106,7 @@ class GpuRuns:
 
         `mode` is `plain` for an unedited script, `pin` to try pinning host memory too, or `session` for a Session.
         """
-        place = self._new_place(f"zrun-{mode}")
+        place = self._new_run_folder(f"zrun-{mode}")
         own_settings = [
             "nodes=1",
             f"nproc_per_node={ranks}",
@@ -117,10 +117,10 @@ class GpuRuns:
             own_settings.append("watchdog.on_hang=notify")  # slow pinning is to be measured, not ended
 
         settings = [part for setting in (*self._overrides, *own_settings) for part in ("--set", setting)]
-        command = [*_ZRUN, "launch", str(self._file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
+        command = [*_ZRUN, "launch", str(self._job_file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
         return _collect(place, ranks, self._run(place, [[*command, "--", mode, str(place), *faults]]))
 
-    def _new_place(self, name: str) -> Path:
+    def _new_run_folder(self, name: str) -> Path:
         """Create the folder for the next run's logs and results."""
         self._count += 1
         place = self._folder / f"{self._count}-{name}"
@@ -138,7 +138,7 @@ class GpuRuns:
                 return f"no result within {LIMIT_S} s"
             except OSError as error:
                 return f"cannot run {error.filename}: {error.strerror}"
-        return "" if failed_index is None else _last_error(logs[failed_index], processes[failed_index].returncode)
+        return "" if failed_index is None else _explain_failure(logs[failed_index], processes[failed_index].returncode)
 
     def _start(self, stack: ExitStack, command: Sequence[str], log: Path) -> "subprocess.Popen[bytes]":
         with log.open("wb") as output:
@@ -178,7 +178,7 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
             return
 
 
-def _last_error(log: Path, code: int) -> str:
+def _explain_failure(log: Path, code: int) -> str:
     """Return the line that best explains a failure: the first exception other than torchrun's, or the last line."""
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
     lines = [line for line in lines if line and not line.startswith(_STAGE_LINE)]

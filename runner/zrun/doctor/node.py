@@ -18,10 +18,10 @@ from zrun.doctor.result import CheckResult, Severity
 
 Facts = Mapping[str, Any]
 _GIB: Final = 1 << 30
-LITTLE_SHM: Final = _GIB
+MIN_SHM_BYTES: Final = _GIB
 """Docker's default is 64 MB, and data loader workers pass whole batches through shared memory."""
-FEW_FILES: Final = 4096
-LITTLE_DISK: Final = _GIB
+MIN_FILES: Final = 4096
+MIN_FREE_DISK_BYTES: Final = _GIB
 SLOW_DISK: Final = 100e6
 """In bytes written per second."""
 SLOW_SYNC_S: Final = 0.05
@@ -105,7 +105,7 @@ def _ptrace(fact: Facts, _: Facts) -> _Judgements:
 
 def _shm(fact: Facts, _: Facts) -> _Judgements:
     text = f"{fact['bytes'] / _GIB:.3g} GiB of shared memory (/dev/shm), {fact['free_bytes'] / _GIB:.3g} free"
-    if fact["bytes"] < LITTLE_SHM:
+    if fact["bytes"] < MIN_SHM_BYTES:
         hint = "`docker run --shm-size=16g`, or in Kubernetes an emptyDir with `medium: Memory` at /dev/shm"
         yield Severity.WARNING, f"{text}: too little for loaders with workers", hint
     elif fact["free_bytes"] * 10 < fact["bytes"]:
@@ -116,9 +116,9 @@ def _shm(fact: Facts, _: Facts) -> _Judgements:
 
 def _limits(fact: Facts, facts: Facts) -> _Judgements:
     soft, hard = fact["open_files"]
-    if soft not in _UNLIMITED and soft < FEW_FILES:
-        hint = f"`ulimit -n {FEW_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before the agent starts"
-        if hard not in _UNLIMITED and hard < FEW_FILES:
+    if soft not in _UNLIMITED and soft < MIN_FILES:
+        hint = f"`ulimit -n {MIN_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before the agent starts"
+        if hard not in _UNLIMITED and hard < MIN_FILES:
             hint = "raise `nofile` in /etc/security/limits.conf, or LimitNOFILE= of the agent's unit"
         yield Severity.WARNING, f"only {soft} open files per process: data loaders and sockets need more", hint
     else:
@@ -156,7 +156,7 @@ def _disk(fact: Facts, _: Facts) -> _Judgements:
     disk = f"{fact['folder']} ({fact['kind'] or 'unknown file system'})"
     speed = f"{fact['write_bytes_s'] / 1e6:.0f} MB/s, fsync {fact['fsync_s'] * 1000:.1f} ms"
     text = f"{disk}: {speed}, {fact['free_bytes'] / _GIB:.3g} GiB free"
-    if fact["free_bytes"] < LITTLE_DISK:  # too little was written to know its speed
+    if fact["free_bytes"] < MIN_FREE_DISK_BYTES:  # too little was written to know its speed
         yield Severity.WARNING, text, "free disk space, or move runs and checkpoints: --run-dir, checkpoint.dir"
     elif fact["write_bytes_s"] < SLOW_DISK or fact["fsync_s"] > SLOW_SYNC_S:
         yield Severity.WARNING, text, "keep runs and checkpoints on a faster disk: --run-dir, checkpoint.dir"

@@ -13,7 +13,7 @@ _SUBJECT: Final = "all-reduce"
 SKEW_S: Final = 1.0
 """Tolerated clock skew. Logs are merged by timestamp, but less than this is indistinguishable from latency."""
 
-_SAME: Final[dict[str, tuple[Callable[[Facts], Any], Severity, str]]] = {
+_SHOULD_MATCH: Final[dict[str, tuple[Callable[[Facts], Any], Severity, str]]] = {
     "zrun": (lambda facts: facts["zrun"], Severity.WARNING, "install the same zrun everywhere"),
     "python": (lambda facts: facts["python"].get("version"), Severity.WARNING, "use the same environment on all nodes"),
     "torch": (lambda facts: facts["python"].get("torch"), Severity.PROBLEM, "install the same torch on every node"),
@@ -35,7 +35,7 @@ _SAME: Final[dict[str, tuple[Callable[[Facts], Any], Severity, str]]] = {
 def compare_nodes(nodes: Mapping[str, Facts]) -> list[CheckResult]:
     """Return a result for each property that should match across nodes, and for the clocks."""
     results = []
-    for subject, (read_value, severity, hint) in _SAME.items():
+    for subject, (read_value, severity, hint) in _SHOULD_MATCH.items():
         nodes_by_value: dict[Any, list[str]] = defaultdict(list)
         for node, facts in nodes.items():
             nodes_by_value[read_value(facts)].append(node)

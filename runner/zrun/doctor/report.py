@@ -101,13 +101,13 @@ def format_report(
             f"zrun {version}, Python {python.get('version')}, Linux {kernel}",
             ", ".join(f"{name} {number or 'unknown'}" for name, number in libraries.items()),
             f"{models or 'no GPU'}, driver {', '.join(drivers) or 'unknown'}",
-            f"settings: {' '.join(anonymizer.clean(_hide_text(setting)) for setting in settings) or 'defaults'}",
+            f"settings: {' '.join(anonymizer.clean(_hide_value(setting)) for setting in settings) or 'defaults'}",
             *(f"{check.weight.value:<8}{check.subject}: {anonymizer.clean(check.text)}" for check in results),
         ]
     )
 
 
-def _hide_text(setting: str) -> str:
+def _hide_value(setting: str) -> str:
     """Turn `name=value` into `name=...`, except for zrun's tuning fields, whose values hold no private text."""
     name = setting.partition("=")[0]
     is_plain = name.partition(".")[0] in {"disable_hooks", "checkpoint", "standby", "watchdog"} and "dir" not in setting

@@ -40,7 +40,7 @@ _UNSEEN_IN_SESSION: Final = _UNSEEN | {
     LOSSES: "the script reports none (run.report(loss=…))",
     SAMPLES: "the Session has no Loader",
 }
-_SHOWN: Final = 24
+_SHOWN_CHARACTERS: Final = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Difference:
 
 def _shorten(value: str | None) -> str:
     text = str(value)
-    return text if len(text) <= _SHOWN + 6 else f"{text[:_SHOWN]}…"
+    return text if len(text) <= _SHOWN_CHARACTERS + 6 else f"{text[:_SHOWN_CHARACTERS]}…"
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +126,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     baseline_steps = {(step.rank, step.step): step for step in baseline.steps if until is None or step.step <= until}
     disturbed_steps = [step for step in disturbed.steps if until is None or step.step <= until]
     tally = _Tally(baseline)
-    tally.add(_missing(baseline_steps.values(), disturbed_steps))
+    tally.add(_missing_steps(baseline_steps.values(), disturbed_steps))
     for step in disturbed_steps:
         tally.compare_step(baseline_steps.get((step.rank, step.step)), step)
     # `ends` has each rank's final state, which only a script with a Session records.
@@ -259,7 +259,7 @@ def _format_value(value: step_records.Value) -> str:
     return f"[{', '.join(value)}]" if isinstance(value, list) else str(value)
 
 
-def _missing(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Step]) -> Iterator[Difference]:
+def _missing_steps(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Step]) -> Iterator[Difference]:
     """Yield steps that no rank ran. A step missed only by the failed rank is recovered from another's state."""
     done = {step.step for step in disturbed_steps}
     for step in baseline_steps:

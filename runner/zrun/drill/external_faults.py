@@ -37,13 +37,13 @@ class ExternalInjector:
 
     def __init__(self, drill: Drill, runs: Path, faults: Sequence[ScheduledFault], checkpoints: str) -> None:
         self._drill = drill
-        self._runs = runs
+        self._runs_dir = runs
         """The folder that holds the run directories."""
         self._checkpoints = checkpoints
         """The name of the checkpoints' folder within a run directory."""
-        self._waiting = [fault for fault in faults if fault.kind.outside]
+        self._pending_faults = [fault for fault in faults if fault.kind.outside]
         """The external faults that have not been injected yet."""
-        self._ending = [fault for fault in self._waiting if fault.kind.name != "coordinator-kill"]
+        self._ending_faults = [fault for fault in self._pending_faults if fault.kind.name != "coordinator-kill"]
         """The faults that end an attempt."""
         self._by_kind: Mapping[str, Callable[[ScheduledFault, RunTrace], dict[str, Any] | None]] = {
             "corrupt-checkpoint": self._corrupt,
@@ -58,31 +58,31 @@ class ExternalInjector:
     def look(self, traced: RunTrace) -> None:
         """Inject at most one fault that is due."""
         completed_step = traced.done_by_any(traced.attempt)
-        for fault in self._waiting:
+        for fault in self._pending_faults:
             if completed_step < fault.step:
                 continue
             details = self._by_kind[fault.kind.name](fault, traced)
             if details is not None:
-                self._waiting.remove(fault)
+                self._pending_faults.remove(fault)
                 self._drill.comes(fault.number, attempt=traced.attempt, step=completed_step, rank=fault.rank, **details)
                 return
 
     def is_over(self, traced: RunTrace) -> bool:
         """Whether a new attempt has begun after each injected fault that ends an attempt."""
-        injections = (read_json(self._drill.came / f"{fault.number}.json") for fault in self._ending)
+        injections = (read_json(self._drill.came / f"{fault.number}.json") for fault in self._ending_faults)
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
         """Kill the job's "agent" or "coordinator". Return None if that process cannot be found yet."""
-        run = find_run(self._runs, traced.job)
+        run = find_run(self._runs_dir, traced.job)
         if run is None:
             return None
 
         facts = read_json(run.root / SUPERVISOR_FACTS).get(program) or {}
         pid = int(facts.get("pid") or 0)
-        # Any path below `_runs` proves that the process is this drill's. It need not name this very run: if a tool has
+        # Any path below `_runs_dir` marks the process as this drill's. It need not name this very run: if a tool has
         # launched the training, the process was started for the tool's run.
-        return {"pid": pid} if pid and _kill_if_owned(pid, f"{self._runs}/") else None
+        return {"pid": pid} if pid and _kill_if_owned(pid, f"{self._runs_dir}/") else None
 
     def _preempt(self) -> dict[str, Any] | None:
         """Send SIGTERM to `zrun launch`, as a scheduler does at a preemption."""
@@ -94,7 +94,7 @@ class ExternalInjector:
 
     def _corrupt(self, fault: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
         """Corrupt the newest checkpoint once it reaches the fault's step, and kill a rank to force a resume."""
-        run = find_run(self._runs, traced.job)
+        run = find_run(self._runs_dir, traced.job)
         if run is None:
             return None
 

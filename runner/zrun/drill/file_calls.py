@@ -192,10 +192,10 @@ class FileCalls:
 
         self._calls = machine.calls
         self._listener = listener
-        self._filtered = ThreadPoolExecutor(1, "zrun-filtered")
+        self._filtered_thread = ThreadPoolExecutor(1, "zrun-filtered")
         """The one thread that has the filter."""
-        self._answering = ThreadPoolExecutor(_THREADS, "zrun-file-call")
-        self._handle = self._filtered.submit(_install_filter, machine).result()
+        self._answer_pool = ThreadPoolExecutor(_THREADS, "zrun-file-call")
+        self._handle = self._filtered_thread.submit(_install_filter, machine).result()
         """The descriptor on which the kernel delivers the suspended calls, and takes the answers."""
         self._receiver = threading.Thread(target=self._receive, name="zrun-file-calls", daemon=True)
         self._closed = False
@@ -203,14 +203,14 @@ class FileCalls:
 
     def start(self, starter: Callable[[], _T]) -> _T:
         """Call `starter` such that the processes that it starts are watched."""
-        return self._filtered.submit(starter).result()
+        return self._filtered_thread.submit(starter).result()
 
     def close(self) -> None:
         """Stop answering. Call it once the processes have ended."""
-        self._filtered.shutdown()
+        self._filtered_thread.shutdown()
         self._closed = True
         self._receiver.join()
-        self._answering.shutdown()
+        self._answer_pool.shutdown()
         os.close(self._handle)
 
     def _receive(self) -> None:
@@ -222,7 +222,7 @@ class FileCalls:
                 request = bytearray(_REQUEST.size)
                 with suppress(FileNotFoundError, InterruptedError):  # the caller was killed or interrupted
                     fcntl.ioctl(self._handle, _RECEIVE, request)
-                    self._answering.submit(self._answer, request)
+                    self._answer_pool.submit(self._answer, request)
 
     def _answer(self, request: bytearray) -> None:
         request_id, thread, _, call, _, _, *arguments = _REQUEST.unpack(request)
@@ -291,7 +291,7 @@ def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Cha
     # With this flag the two paths swap their files, so each is both moved and replaced.
     exchanges = call == "renameat2" and arguments[4] & _RENAME_EXCHANGE
     for change, path_at, folder_at in _ARGUMENTS[call]:
-        name = os.fsdecode(_read(thread, arguments[path_at], _PATH_MAX).partition(b"\0")[0])
+        name = os.fsdecode(_read_memory(thread, arguments[path_at], _PATH_MAX).partition(b"\0")[0])
         folder = _AT_FDCWD if folder_at is None else ctypes.c_int(arguments[folder_at]).value
         start = f"/proc/{thread}/cwd" if folder == _AT_FDCWD else f"/proc/{thread}/fd/{folder}"
         # A write goes through a symbolic link to its target. The other changes are taken to concern the link itself.
@@ -312,7 +312,7 @@ def _open_flags(call: str, thread: int, arguments: list[int]) -> int | None:
     """Return the flags of a call that opens a file, or None if the call has none."""
     if call == "openat2":
         # Its third argument points to a `struct open_how`, which begins with the flags.
-        return int.from_bytes(_read(thread, arguments[2], 8), "little")
+        return int.from_bytes(_read_memory(thread, arguments[2], 8), "little")
     return arguments[_OPEN_FLAGS_AT[call]] if call in _OPEN_FLAGS_AT else None
 
 
@@ -324,7 +324,7 @@ def _change_by_open(flags: int) -> Change:
     return Change.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Change.CREATE
 
 
-def _read(thread: int, address: int, size: int) -> bytes:
+def _read_memory(thread: int, address: int, size: int) -> bytes:
     """Read up to `size` bytes of the caller's memory."""
     handle = os.open(f"/proc/{thread}/mem", os.O_RDONLY | os.O_CLOEXEC)
     try:

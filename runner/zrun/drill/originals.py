@@ -69,9 +69,9 @@ class Originals:
         self._exempt = [self._folder, *(path.resolve() for path in exempt)]
         self._lock = threading.Lock()
 
-        self._names: dict[_Inode, Path] = {}
+        self._original_paths: dict[_Inode, Path] = {}
         """The path that each of the user's files had before the run. The run may rename a file and then write it."""
-        self._unnamed: set[_Inode] = set()
+        self._linked_elsewhere: set[_Inode] = set()
         """The files that were kept as a copy, and that live on under other hard links which the drill does not know."""
         self._copied: set[_Inode] = set()
         """The files whose content is safe already, so that further writes need nothing."""
@@ -131,7 +131,7 @@ class Originals:
                 self._record(path, Was.NEW)
         # The file keeps its name. Remember that it is the user's, for `_protect_content`.
         elif change in (*_WRITES, Change.LINK):
-            self._names.setdefault(_inode(status), path)
+            self._original_paths.setdefault(_inode(status), path)
         elif _loses_name(change, path, status):
             place = below(self._store_for(path), path)
             self._keep(path, place)
@@ -154,12 +154,12 @@ class Originals:
                     self._keep(child, place / child.name)
             copies.copy_attributes(path, place)
         elif _link(path, place):
-            self._names.setdefault(_inode(status), path)
+            self._original_paths.setdefault(_inode(status), path)
         else:
             self._copy(path, place)
-            self._names.pop(_inode(status), None)  # a new file may get its number
+            self._original_paths.pop(_inode(status), None)  # a new file may get its number
             if status.st_nlink > 1:
-                self._unnamed.add(_inode(status))
+                self._linked_elsewhere.add(_inode(status))
 
     def _store_for(self, path: Path) -> Path:
         """Return the folder for the originals on the file system of `path`, and create it at the first use.
@@ -193,7 +193,7 @@ class Originals:
         status = copies.status(path)
         if status is None or _inode(status) in self._copied:
             return None
-        is_users = _inode(status) in self._names or _inode(status) in self._unnamed
+        is_users = _inode(status) in self._original_paths or _inode(status) in self._linked_elsewhere
         return status if is_users and stat.S_ISREG(status.st_mode) and os.access(path, os.W_OK) else None
 
     def _protect_content(self, change: Change, path: Path) -> None:
@@ -203,7 +203,7 @@ class Originals:
         if change is Change.EMPTY and status.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, status):
             return
 
-        if (name := self._names.get(_inode(status))) is None:
+        if (name := self._original_paths.get(_inode(status))) is None:
             # The file's original path is unknown, so undo.py could not write the content back. Leave that file
             # untouched, and let the run write to a copy.
             temporary = path.with_name(copies.TEMPORARY)

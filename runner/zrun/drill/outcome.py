@@ -203,7 +203,7 @@ def _check_recovery(outcome: Outcome, run: RunResult) -> None:
         return
 
     outcome.recovered_s = max(0.0, first_step.at - float(outcome.came["at"]))
-    outcome.steps_lost = sum(_lost(run, attempt) for attempt in ended_attempts)
+    outcome.steps_lost = sum(_count_lost_steps(run, attempt) for attempt in ended_attempts)
     if not outcome.summary:
         ended_as = _attempt_record(run, ended_attempts[-1]).get("outcome")
         outcome.summary = f"attempt {ended_attempts[-1]} {ended_as or 'ended'}, attempt {next_attempt} resumed"
@@ -219,13 +219,13 @@ def _attempt_record(run: RunResult, attempt: int) -> dict[str, Any]:
     return next((record for record in records if record["attempt"] == attempt), {})
 
 
-def _lost(run: RunResult, attempt: int) -> int:
+def _count_lost_steps(run: RunResult, attempt: int) -> int:
     """Steps that every rank had completed in that attempt and that the next one did again."""
     first = run.traced.first_step(attempt + 1)
     return max(0, run.traced.done_by_all(attempt) - (first.step - 1)) if first is not None else 0
 
 
-def _coordinator_killed(outcome: Outcome, run: RunResult) -> None:
+def _check_coordinator_kill(outcome: Outcome, run: RunResult) -> None:
     """Check that the same attempt has trained on after the coordinator was killed."""
     later_steps = [
         step
@@ -238,7 +238,7 @@ def _coordinator_killed(outcome: Outcome, run: RunResult) -> None:
         outcome.problem = "no step completed after the fault in that attempt"
 
 
-def _slow(outcome: Outcome, run: RunResult) -> None:
+def _check_slow(outcome: Outcome, run: RunResult) -> None:
     """Check that the slow rank was reported as a straggler, provided that the run was long enough."""
     rank = outcome.fault.rank
     attempt = outcome.came["attempt"]
@@ -258,7 +258,7 @@ def _slow(outcome: Outcome, run: RunResult) -> None:
         outcome.summary = f"too short to tell ({len(later_steps)} steps)"
 
 
-def _disk_full(outcome: Outcome, run: RunResult) -> None:
+def _check_disk_full(outcome: Outcome, run: RunResult) -> None:
     """Check that the job has reported the failed save."""
     failures = [
         event
@@ -271,5 +271,9 @@ def _disk_full(outcome: Outcome, run: RunResult) -> None:
         outcome.problem = "the failed save was not reported"
 
 
-_NON_INTERRUPTING: Final = {"coordinator-kill": _coordinator_killed, "slow": _slow, "disk-full": _disk_full}
+_NON_INTERRUPTING: Final = {
+    "coordinator-kill": _check_coordinator_kill,
+    "slow": _check_slow,
+    "disk-full": _check_disk_full,
+}
 """Faults that must not interrupt training."""

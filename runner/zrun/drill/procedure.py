@@ -24,8 +24,8 @@ from zrun.formats.script_saves import history
 
 _STEP_EXPECTED_S: Final = 120.0
 """If the baseline shows no step for this long, the user is warned."""
-_SHOWN: Final = 3
-_VISIBLE_STEPS: Final = (
+_SHOWN_DIFFERENCES: Final = 3
+_STEPS_HINT: Final = (
     "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn, or in a "
     "`python` that a shell script starts without a launcher"
 )
@@ -97,9 +97,9 @@ class Procedure:
         problems = outcome.problems(baseline, disturbed, outcomes, compared)
         problems += [
             f"not restored at step {difference.step} on rank {difference.rank}: the {difference.name}"
-            for difference in restores.differences[:_SHOWN]
+            for difference in restores.differences[:_SHOWN_DIFFERENCES]
         ]
-        problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN]]
+        problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN_DIFFERENCES]]
         if judgement.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
             problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
 
@@ -148,7 +148,7 @@ class Procedure:
         if self._step_due_at is not None and (step or time.monotonic() > self._step_due_at):
             self._step_due_at = None
             if not step:
-                self._say(f"zrun: no step so far. If {name}.log shows some, press Ctrl-C: {_VISIBLE_STEPS}")
+                self._say(f"zrun: no step so far. If {name}.log shows some, press Ctrl-C: {_STEPS_HINT}")
 
     def _schedule(self, requested_faults: Sequence[faults.Fault], baseline: RunResult) -> list[faults.ScheduledFault]:
         """Give each fault its rank and step.
@@ -193,7 +193,7 @@ def require_clean_baseline(baseline: RunResult) -> None:
     if not baseline.traced.steps and baseline.code == Exit.DONE:
         raise UndrilledError(
             "no training step was seen in the run without faults, so there is nothing to drill",
-            f"{_VISIBLE_STEPS}. If the script found its training finished, give it a new output folder; {see_log}",
+            f"{_STEPS_HINT}. If the script found its training finished, give it a new output folder; {see_log}",
         )
     if not baseline.finished:
         raise UndrilledError(f"the run without faults is {baseline.state}: {reason}", see_log)

@@ -28,8 +28,8 @@ from zrun.drill.outcome import Outcome
 from zrun.drill.runs import RunResult
 
 HEAD: Final = ("fault", "detected", "recovered", "lost", "resumed from", "reported as")
-_WIDTH: Final = 90
-_SHOWN: Final = 5
+_SUMMARY_WIDTH: Final = 90
+_MOST_LISTED: Final = 5
 _LIKELY_CAUSES: Final = {
     STEPS: "The resume continues at another step, or ends at another one.",
     SAMPLES: "The position in the data, or the seed of its shuffle, is not restored.",
@@ -104,7 +104,7 @@ def _row(outcome: Outcome) -> list[str]:
         _seconds(outcome.recovered_s),
         "-" if outcome.steps_lost is None else str(outcome.steps_lost),
         "-" if source is None else f"{source['tier']}, step {source['step']}",
-        truncate(" ".join(summary.split()), _WIDTH),
+        truncate(" ".join(summary.split()), _SUMMARY_WIDTH),
     ]
 
 
@@ -164,7 +164,7 @@ def _describe_unseen(report: Report) -> str:
     *unseen, last = list_unseen(report)
     if not unseen:
         return f"; not compared: {last}"
-    return f"; not compared: {format_list(unseen, _SHOWN)}, and {last}"
+    return f"; not compared: {format_list(unseen, _MOST_LISTED)}, and {last}"
 
 
 def _describe_pass(report: Report) -> str:
@@ -243,8 +243,10 @@ def as_json(report: Report) -> dict[str, Any]:
         "problems": list(report.problems),
         "folder": str(report.folder),
         "overrides": list(report.overrides),
-        "runs": {run.name: _run(run) for run in (report.calm, report.disturbed, report.control) if run is not None},
-        "faults": [_fault(outcome) for outcome in report.outcomes],
+        "runs": {
+            run.name: _run_json(run) for run in (report.calm, report.disturbed, report.control) if run is not None
+        },
+        "faults": [_fault_json(outcome) for outcome in report.outcomes],
         "equal": {
             **compared.outcome,
             "restored": report.restores.outcome,
@@ -254,20 +256,20 @@ def as_json(report: Report) -> dict[str, Any]:
             "steps": compared.steps,
             "again": compared.again,
             "gaps": list(compared.gaps),
-            "first_difference": _difference(compared.first),
-            "first_by_resume": _difference(report.answer.wrong),
-            "first_by_chance": _difference(report.answer.by_chance),
+            "first_difference": _difference_json(compared.first),
+            "first_by_resume": _difference_json(report.answer.wrong),
+            "first_by_chance": _difference_json(report.answer.by_chance),
             "other_metrics_differ": list(compared.others),
             "left_out_from": report.left_out_from,
         },
     }
 
 
-def _difference(difference: Difference | None) -> dict[str, Any] | None:
+def _difference_json(difference: Difference | None) -> dict[str, Any] | None:
     return None if difference is None else asdict(difference)
 
 
-def _run(run: RunResult) -> dict[str, Any]:
+def _run_json(run: RunResult) -> dict[str, Any]:
     return {
         "state": run.state,
         "reason": run.verdict.get("reason"),
@@ -283,7 +285,7 @@ def _run(run: RunResult) -> dict[str, Any]:
     }
 
 
-def _fault(outcome: Outcome) -> dict[str, Any]:
+def _fault_json(outcome: Outcome) -> dict[str, Any]:
     fault = outcome.fault
     return {
         "kind": fault.kind.name,

@@ -153,7 +153,7 @@ class Run:
         self._name = name
         self._on_progress = on_progress
         self._faults = faults
-        self._runs = folder / name
+        self._runs_dir = folder / name
         self._log = folder / f"{name}.log"
 
         # `Drill` has the settings for the ranks: a folder for their traces, their faults, and the number of steps after
@@ -164,15 +164,15 @@ class Run:
             baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
             self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(baseline_traces))
 
-        self._command = _command(request, self._runs, overrides)
-        self._injector = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
+        self._command = _command(request, self._runs_dir, overrides)
+        self._injector = ExternalInjector(self._drill, self._runs_dir, faults, _CHECKPOINTS)
         self._traces = TraceReader(self._drill.traces)
         self._ended_early = False
 
     def run(self, start: Start = lambda starter: starter()) -> RunResult:
         """Run the job. `start` calls the function that starts zrun, and can thus watch its changes to files."""
         # `came` gets one file for each fault that has been injected.
-        for folder in (self._runs, self._drill.traces, self._drill.came):
+        for folder in (self._runs_dir, self._drill.traces, self._drill.came):
             private_files.make_folder(folder)
 
         started_at = time.monotonic()
@@ -192,7 +192,7 @@ class Run:
 
     def _result(self, code: int, seconds: float, *, in_time: bool) -> RunResult:
         traced = self._traces.read()
-        run = find_run(self._runs, traced.job)
+        run = find_run(self._runs_dir, traced.job)
         if run is not None:
             traced.add_samples(run)
         if self._request.steps:
@@ -263,7 +263,7 @@ class Run:
 
     def _stop_leftover_jobs(self) -> None:
         """Stop the jobs that outlived their launch, which was killed or lost contact."""
-        for run in (RunFolder(path.parent) for path in self._runs.glob("*/spec.json")):
+        for run in (RunFolder(path.parent) for path in self._runs_dir.glob("*/spec.json")):
             if read_json(run.verdict).get("state") not in FINAL:
                 self._stop_job(run.job)
 

@@ -12,7 +12,7 @@ from zrun.formats.checkpoint.safetensors import parse_header
 
 _CHUNK_BYTES: Final = 1 << 20
 _NUMPY_MAGIC: Final = b"\x93NUMPY"
-_BYTES: Final = ("ByteStorage", "UntypedStorage")
+_BYTE_STORAGES: Final = ("ByteStorage", "UntypedStorage")
 """Tensors of these storage types are left out. Most are states of random generators, which may differ harmlessly."""
 
 
@@ -27,12 +27,12 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
                 return {name: _digest(file, entry.start, entry.end - entry.start) for name, entry in entries}
             if magic == _NUMPY_MAGIC:
                 # A .npy file has one array, which has no name.
-                return dict(_of_array("", file, path.stat().st_size))
+                return dict(_digest_array("", file, path.stat().st_size))
             if magic.startswith(b"PK"):  # a zip archive
                 with zipfile.ZipFile(file) as archive:
                     # A .distcp file is a series of archives, of which only the last would be read.
                     is_whole = any(entry.header_offset == 0 for entry in archive.infolist())
-                    return dict(_of_archive(archive)) if is_whole else None
+                    return dict(_digest_archive(archive)) if is_whole else None
     except Exception:  # malformed input can raise nearly anything
         return None
     return None
@@ -49,14 +49,14 @@ def _digest(file: IO[bytes], start: int, size: int) -> str:
     return digest.hexdigest()[:16]
 
 
-def _of_array(name: str, file: IO[bytes], size: int) -> Iterator[tuple[str, str]]:
+def _digest_array(name: str, file: IO[bytes], size: int) -> Iterator[tuple[str, str]]:
     """Yield the name and digest of a NumPy array, unless its header says that it holds Python objects."""
     # The header is the first line, and `|O` is its dtype for objects.
     if b"'|O'" not in file.readline():  # equal objects may be pickled differently
         yield name, _digest(file, 0, size)
 
 
-def _of_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
+def _digest_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
     """Yield the name and digest of each tensor in an archive of NumPy or of `torch.save`.
 
     The latter has the structure in `data.pkl`, and the bytes of each storage in `data/KEY`.
@@ -65,7 +65,7 @@ def _of_archive(archive: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
         folder, _, name = entry.filename.partition("/")
         if entry.filename.endswith(".npy"):
             with archive.open(entry) as file:
-                yield from _of_array(entry.filename.removesuffix(".npy"), file, entry.file_size)
+                yield from _digest_array(entry.filename.removesuffix(".npy"), file, entry.file_size)
         elif name == "data.pkl":
             with archive.open(entry) as file:
                 root = read_outline(file)
@@ -110,7 +110,7 @@ def _find_tensors(root: Any) -> Iterator[tuple[str, _Tensor]]:
             # torch pickles a tensor as a call whose arguments begin with its storage, offset, shape and strides.
             # The reference is ("storage", its type, its key in the archive, its device, its number of elements).
             _, storage_type, key, _, elements = arguments[0].value
-            if storage_type.name not in _BYTES and len(arguments) >= len(_Tensor._fields):
+            if storage_type.name not in _BYTE_STORAGES and len(arguments) >= len(_Tensor._fields):
                 _, offset, shape, strides, *_ = arguments
                 yield path.lstrip("/"), _Tensor(_Storage(key, elements), offset, shape, strides)
         elif isinstance(value, (dict, list, tuple, Outline)) and id(value) not in seen:

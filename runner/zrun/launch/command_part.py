@@ -110,13 +110,13 @@ class CommandPart(RunObserver):
         """Compares this launch with earlier runs: `see` with one run, and `own_runs` lists the exact matches."""
 
         # Find the run that it had last time, and the one that `--resume` gives it.
-        self._last = self._find_last() if self.is_first else None
+        self._last_run = self._find_last() if self.is_first else None
         if self._was_begun_by_this_command():
             options = {name: value for name, value in context.options.items() if name not in _ONLY_ONCE}
             self._context = replace(context, options=options)
             self._command = replace(self._command, fresh=False)
         self._requested_run = self._find_requested_run() if self.is_first else None
-        self.spec = self._place(self._command.spec, position)
+        self.spec = self._assign_name_and_dir(self._command.spec, position)
 
     # The launch's name, and its earlier runs
 
@@ -137,13 +137,15 @@ class CommandPart(RunObserver):
             Path(self._context.runs), lambda other: other == name or bool(numbered.fullmatch(other))
         )
 
-    def _earlier(self, folder: RunFolder) -> EarlierLaunch | None:
+    def _read_earlier(self, folder: RunFolder) -> EarlierLaunch | None:
         """Return this node's record of the launch that has used the run in `folder`, if there is one."""
         return finished_launches.find_earlier(folder, self._node, self._command.old_command)
 
     def _find_last(self) -> PastRun | None:
         """Return the newest run of this very launch, if possible one that has read today's settings files."""
-        launches = {run.folder: earlier for run in self._command.own_runs() if (earlier := self._earlier(run.folder))}
+        launches = {
+            run.folder: earlier for run in self._command.own_runs() if (earlier := self._read_earlier(run.folder))
+        }
         # Only records of the old format 1 lack a caller. They told equal launches apart by their positions alone.
         launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
         if len({earlier.record.number for earlier in launches.values()}) > 1:
@@ -155,7 +157,7 @@ class CommandPart(RunObserver):
 
     def _was_begun_by_this_command(self) -> bool:
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
-        return self._last is not None and self.host is not None and self._last.job in read_launches(self.host)
+        return self._last_run is not None and self.host is not None and self._last_run.job in read_launches(self.host)
 
     def _find_requested_run(self) -> RunFolder | None:
         """Return the run that `--resume` gives to this launch, if any."""
@@ -165,7 +167,7 @@ class CommandPart(RunObserver):
             return None
         if job:
             return self._find_named(job)
-        last = self._last or self._find_only_similar()
+        last = self._last_run or self._find_only_similar()
         if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
             return None
         return last.folder
@@ -182,7 +184,7 @@ class CommandPart(RunObserver):
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
             """Return a sort key that prefers few differences, then unedited files, then the same position."""
             run = self._command.see(folder)
-            earlier = self._earlier(folder)
+            earlier = self._read_earlier(folder)
             has_other_position = earlier is None or earlier.record.number != self._number
             return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
 
@@ -194,13 +196,13 @@ class CommandPart(RunObserver):
         is_taken = bool(self._command_folder.note("resumed"))  # only the first launch to get here has the run
         return None if is_taken else unused_runs[job]
 
-    def _place(self, spec: JobSpec, position: int) -> JobSpec:
+    def _assign_name_and_dir(self, spec: JobSpec, position: int) -> JobSpec:
         """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share.
 
         With `checkpoint.dir: /ckpt`, two launches of train.py get /ckpt/train and /ckpt/train-2. A launch that has an
         earlier run keeps that run's folder. A relative path lies inside each run's directory, and so is not shared.
         """
-        last = self._last
+        last = self._last_run
         own_run = self._requested_run
         if own_run is None and last and last.match and not last.match.has_twin:
             own_run = last.folder
@@ -237,16 +239,16 @@ class CommandPart(RunObserver):
 
     def pass_over(self) -> bool:
         """On the first node, decide whether an earlier run's results stand for this launch, and say so."""
-        run = self._last
+        run = self._last_run
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
-        last = self._earlier(run.folder)
+        last = self._read_earlier(run.folder)
         if last is None or not self._continues(last):
             return False
 
         # These are the result files that no longer hold what the launch wrote to them.
         lost_results = launch_output.lost_results(last.record.results)
-        if obstacle := self._find_obstacle(run, last) or self._find_reset(lost_results):
+        if obstacle := self._find_obstacle(run, last) or self._find_overwritten(lost_results):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
@@ -307,7 +309,7 @@ class CommandPart(RunObserver):
         folders = (RunFolder(Path(record).parent) for record in self._command_folder.notes("records"))
         return any(last.has_ended_before(folder) and finished_launches.saved_files(folder) for folder in folders)
 
-    def _find_reset(self, lost: list[str]) -> str:
+    def _find_overwritten(self, lost: list[str]) -> str:
         """Name a result file that this command has overwritten, as a reason to run the launch again.
 
         A command that truncates a table of results expects each launch to add its row.
@@ -321,7 +323,7 @@ class CommandPart(RunObserver):
     def is_passed_over(self) -> bool:
         """On a further node, whether the first has noted a pass that this node has not followed yet."""
         caller = self._command.invocation.caller
-        for earlier in filter(None, map(self._earlier, self._family)):
+        for earlier in filter(None, map(self._read_earlier, self._family)):
             passes = earlier.count_passes()
             # `is_below` tests that the earlier launch was made by the same command.
             if passes > earlier.record.passes_seen and earlier.is_below(caller):
@@ -331,7 +333,7 @@ class CommandPart(RunObserver):
         return False
 
     def _note_passed(self, earlier: EarlierLaunch) -> None:
-        self._open(earlier.path)
+        self._adopt_record(earlier.path)
         self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its saves are there")
 
     # The record
@@ -343,23 +345,23 @@ class CommandPart(RunObserver):
             with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:
                 launches.write(f"{folder.job}\n")
 
-        if (earlier := self._earlier(folder)) is not None:
+        if (earlier := self._read_earlier(folder)) is not None:
             if self._command_folder.notes("trained"):
                 self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
             with suppress(OSError):
                 earlier.path.unlink()  # it may be of format 1
 
-        self._record(folder).write(launch_record.locate(folder, self._node))
-        self._open(launch_record.locate(folder, self._node))
+        self._make_record(folder).write(launch_record.locate(folder, self._node))
+        self._adopt_record(launch_record.locate(folder, self._node))
 
-    def _record(self, folder: RunFolder) -> LaunchRecord:
+    def _make_record(self, folder: RunFolder) -> LaunchRecord:
         """Build the launch's record: its position, its command as digests, and the variables that the command set."""
         changes = launch_command.changed_variables(self._context, self._variables)
         caller = self._command.invocation.caller.hidden(folder.job)
         # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 
-    def _open(self, path: Path) -> None:
+    def _adopt_record(self, path: Path) -> None:
         """Adopt the launch record at `path`: drop the last command's exit status, and register for this command's."""
         with suppress(OSError):
             path.with_suffix(".status").unlink()
@@ -372,7 +374,7 @@ class CommandPart(RunObserver):
 
         saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]
         results = launch_output.describe_results(self.folder)
-        record = msgspec.structs.replace(self._record(self.folder), saved=saved, results=results)
+        record = msgspec.structs.replace(self._make_record(self.folder), saved=saved, results=results)
         record.write(launch_record.locate(self.folder, self._node))
         if saved:
             self._command_folder.note("trained")

@@ -15,7 +15,7 @@ from zrun.spec.job import spec_from_dict
 MAX_SKIPPED: Final = 5000
 """How many batches a job may skip. The ranks get the list in one variable, which Linux limits to 128 KiB."""
 _RANGE: Final = re.compile(r"([0-9]{1,15})(?:-([0-9]{1,15}))?")
-_LISTED: Final = 20
+_MOST_LISTED: Final = 20
 
 
 def rollback_options(target: Target, step: int | None, skip: str | None) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def _find_checkpoint(target: Target, step: int) -> Manifest:
             f"--step needs checkpoints that zrun writes, and {target.job} has none in {directory}",
             "if the script saves its own, launch it again with its own option for the checkpoint to resume from",
         )
-    hint = f"the complete ones are at steps {', '.join(map(str, sorted(complete)[-_LISTED:]))}" if complete else ""
+    hint = f"the complete ones are at steps {', '.join(map(str, sorted(complete)[-_MOST_LISTED:]))}" if complete else ""
     if (damaged := next((checkpoint for checkpoint in own_checkpoints if checkpoint.step == step), None)) is not None:
         raise UsageError(f"the checkpoint of step {step} is {damaged.state}: {damaged.reason}", hint)
     raise NotFoundError(f"{target.job} has no checkpoint of step {step}", hint)

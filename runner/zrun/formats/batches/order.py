@@ -106,31 +106,31 @@ class ShardOrder:
 
     def __init__(self, lengths: Sequence[int], seed: int, *, shuffle: bool) -> None:
         self._lengths = lengths
-        self._first = [0, *accumulate(lengths)]
+        self._first_samples = [0, *accumulate(lengths)]
         """The number of each shard's first sample, followed by the total."""
-        self.size = self._first[-1]
+        self.size = self._first_samples[-1]
         self._seed = seed
         self._shuffle = shuffle
-        self._visits: tuple[int, list[int], list[int]] = (-1, [], [])
+        self._cached_epoch: tuple[int, list[int], list[int]] = (-1, [], [])
         """A cache: an epoch, its order of the shards, and the position at which each of them starts."""
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
-        if self._visits[0] != epoch:
+        if self._cached_epoch[0] != epoch:
             shard_count = len(self._lengths)
             shards = (
                 Order(shard_count, self._seed, epoch).samples(0, shard_count)
                 if self._shuffle
                 else list(range(shard_count))
             )
-            self._visits = (epoch, shards, [0, *accumulate(self._lengths[shard] for shard in shards)])
-        _, shards, starts = self._visits
+            self._cached_epoch = (epoch, shards, [0, *accumulate(self._lengths[shard] for shard in shards)])
+        _, shards, starts = self._cached_epoch
 
         # Take consecutive samples from one shard at a time. `visit` is that shard's index in the epoch's order.
         samples: list[int] = []
         while len(samples) < count:
             position = start + len(samples)
             visit = bisect_right(starts, position) - 1
-            first_sample = self._first[shards[visit]] + position - starts[visit]
+            first_sample = self._first_samples[shards[visit]] + position - starts[visit]
             run_length = min(count - len(samples), starts[visit + 1] - position)
             samples.extend(range(first_sample, first_sample + run_length))
         return samples

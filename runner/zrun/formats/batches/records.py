@@ -33,7 +33,7 @@ from zrun.core.host.storage_thread import StorageThread
 
 SEGMENT_BYTES: Final = 1 << 20
 KEPT_SEGMENTS: Final = 3
-_NAME: Final = re.compile(r"rank-(\d+)\.(\d+)\.batches")
+_SEGMENT_NAME: Final = re.compile(r"rank-(\d+)\.(\d+)\.batches")
 
 
 class StreamBatch(NamedTuple):
@@ -58,7 +58,7 @@ def list_segments(folder: Path) -> list[tuple[int, int]]:
         names = [] if folder.is_symlink() else [entry.name for entry in folder.iterdir()]
     except OSError:
         return []
-    return sorted((int(match[1]), int(match[2])) for name in names if (match := _NAME.fullmatch(name)))
+    return sorted((int(match[1]), int(match[2])) for name in names if (match := _SEGMENT_NAME.fullmatch(name)))
 
 
 class RecordWriter:
@@ -71,7 +71,7 @@ class RecordWriter:
     def __init__(self, folder: Path, rank: int, *, may_stall: bool = False) -> None:
         self._folder = folder
         self._rank = rank
-        self._number = self._size = 0
+        self._segment = self._written_bytes = 0
         self._file = KeptFile()
         """The open segment. A KeptFile notices if the script has closed its descriptor, and it is then opened again."""
         self._may_stall = may_stall
@@ -107,7 +107,7 @@ class RecordWriter:
 
     def renumber(self, was: int, step: int) -> None:
         """Record that the batches filed under the step `was` belong to `step`."""
-        if self._size:
+        if self._written_bytes:
             self._append(f'{{"step":{step},"was":{was}')
 
     def read(self) -> "RankRecord":
@@ -130,14 +130,14 @@ class RecordWriter:
     def _write_line(self, line: str) -> None:
         """Write a JSON object that still lacks its closing brace. Start a new segment if the current one is full."""
         with suppress(OSError):
-            if self._size >= SEGMENT_BYTES:
+            if self._written_bytes >= SEGMENT_BYTES:
                 self._file.close()
-                self._number += 1
-                self._size = 0
-                segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
+                self._segment += 1
+                self._written_bytes = 0
+                segment_path(self._folder, self._rank, self._segment - KEPT_SEGMENTS).unlink(missing_ok=True)
             if not self._file.is_open():
-                self._file = KeptFile(open_append(segment_path(self._folder, self._rank, self._number)))
-            self._size += os.write(self._file.descriptor, f"{line}}}\n".encode())
+                self._file = KeptFile(open_append(segment_path(self._folder, self._rank, self._segment)))
+            self._written_bytes += os.write(self._file.descriptor, f"{line}}}\n".encode())
 
     def close(self) -> None:
         if self._storage is not None:

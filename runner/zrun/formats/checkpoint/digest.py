@@ -10,12 +10,12 @@ import zlib
 from collections.abc import Callable
 from typing import ClassVar, Final, NamedTuple, Protocol
 
-_SMALL: Final = "sha256"
-_LARGE: Final = "crc32-4m"
+_SHA_ALGORITHM: Final = "sha256"
+_CRC_ALGORITHM: Final = "crc32-4m"
 LARGE: Final = 64 << 10
 """The size from which CRCs are used. Smaller data, which may be deduplicated by digest, gets a full SHA-256."""
-_PIECE: Final = 4 << 20
-LONGEST: Final = len(_LARGE) + 1 + 64
+_PIECE_BYTES: Final = 4 << 20
+LONGEST: Final = len(_CRC_ALGORITHM) + 1 + 64
 """The most characters that `digest` returns."""
 
 Crc32 = Callable[[memoryview, int], int]
@@ -42,11 +42,11 @@ class _CrcHasher:
 
     def update(self, data: memoryview, /) -> None:
         while data:
-            part = data[: _PIECE - self.size % _PIECE]
+            part = data[: _PIECE_BYTES - self.size % _PIECE_BYTES]
             self.crc = _CrcHasher.crc32(part, self.crc)
             self.size += len(part)
             data = data[len(part) :]
-            if self.size % _PIECE == 0:
+            if self.size % _PIECE_BYTES == 0:
                 self.sums += self.crc.to_bytes(4, "little")
                 self.crc = 0
 
@@ -76,12 +76,12 @@ def digest(data: memoryview) -> str:
 
 def choose_algorithm(size: int) -> str:
     """Return the algorithm for data of this size."""
-    return _LARGE if size >= LARGE else _SMALL
+    return _CRC_ALGORITHM if size >= LARGE else _SHA_ALGORITHM
 
 
 def start(algorithm: str) -> Hasher:
     """Create an incremental hash. Raises ValueError for an unknown algorithm."""
-    return _CrcHasher() if algorithm == _LARGE else hashlib.new(algorithm)
+    return _CrcHasher() if algorithm == _CRC_ALGORITHM else hashlib.new(algorithm)
 
 
 class Check:
@@ -112,8 +112,8 @@ class SplitCheck:
 
     def __init__(self, wanted: str, size: int, min_part: int) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
-        pieces_per_part = (min_part + _PIECE - 1) // _PIECE
-        part_bytes = pieces_per_part * _PIECE if algorithm == _LARGE else size + 1
+        pieces_per_part = (min_part + _PIECE_BYTES - 1) // _PIECE_BYTES
+        part_bytes = pieces_per_part * _PIECE_BYTES if algorithm == _CRC_ALGORITHM else size + 1
         # Even empty data gets one part.
         self.parts = [
             Part(offset, min(offset + part_bytes, size), start(algorithm))

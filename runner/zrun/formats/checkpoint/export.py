@@ -92,7 +92,7 @@ def export(
         # Of an omitted chunk, which belongs to a frozen tensor, the checkpoint has only the digest.
         omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
         chosen = [name for name in chosen if name not in omitted]
-        files = _files(manifest, chosen, consolidate=consolidate)
+        files = _assign_files(manifest, chosen, consolidate=consolidate)
 
         # Several threads report progress, so `serialize_callback` puts a lock around `on_bytes`.
         with new_directory(target, sum(_bytes(manifest.tensors[name]) for name in chosen)) as unfinished:
@@ -158,11 +158,11 @@ def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str],
     names = [name for name in manifest.tensors if not only_model or re.match(r"model[:/]", name)]
     if not names:
         raise CheckpointError(f"the checkpoint of step {manifest.step} holds no {'model' if only_model else 'tensor'}")
-    whole = [name for name in names if _elements(manifest, name) == math.prod(manifest.tensors[name].shape)]
+    whole = [name for name in names if _stored_elements(manifest, name) == math.prod(manifest.tensors[name].shape)]
     return whole, sorted(set(names) - set(whole))
 
 
-def _elements(manifest: Manifest, name: str) -> int:
+def _stored_elements(manifest: Manifest, name: str) -> int:
     """Count the elements that the checkpoint stores of a tensor.
 
     A manifest either lists the chunks, or has a catalog that describes them by rule (catalog.py). There, a tensor is
@@ -180,7 +180,7 @@ def _bytes(tensor: TensorEntry) -> int:
     return math.prod(tensor.shape) * ITEM_BYTES.get(tensor.dtype, 1)
 
 
-def _files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> dict[str, list[Entry]]:
+def _assign_files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> dict[str, list[Entry]]:
     """Assign the tensors to output files, by the first part of their names."""
     files: dict[str, list[Entry]] = {}
     for name in names:

@@ -56,11 +56,11 @@ LISTING_FORMAT: Final = 2
 HOLDERS: Final = "#holders"
 """Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
 _FOLDER: Final = re.compile(r"step-(\d{6,})")
-_PREFIX: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?")
+_IN_PLACE_FOLDER: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?")
 """The name of a checkpoint written in place. The final number is added if the attempt saves the same step again."""
 _DAMAGED: Final = re.compile(r"step-(\d{6,})\.json")
 _CLAIM: Final = re.compile(r"claim-(\d+)")
-_OWN: Final = re.compile(r"#rank-\d+\Z")
+_RANK_SUFFIX: Final = re.compile(r"#rank-\d+\Z")
 _SEAL: Final = re.compile(r',"seal":"sha256:([0-9a-f]{64})"\}\s*\Z')
 
 
@@ -344,7 +344,7 @@ def per_rank_name(name: str, rank: int) -> str:
 
 def without_rank(name: str) -> str:
     """Remove the per-rank suffix, if any. A `#` elsewhere in the name is preserved."""
-    return _OWN.sub("", name)
+    return _RANK_SUFFIX.sub("", name)
 
 
 def split_rank(name: str) -> tuple[str, int]:
@@ -360,7 +360,7 @@ def folder_name(step: int) -> str:
 
 def parse_prefix(name: str) -> tuple[int, int] | None:
     """Parse the name of a checkpoint that is written in place into (step, attempt), or return None."""
-    match = _PREFIX.fullmatch(name)
+    match = _IN_PLACE_FOLDER.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
 
@@ -438,7 +438,7 @@ def _marker_path(folder: StoragePath, step: int) -> StoragePath:
     return folder.parent / CONTROL / "damaged" / f"{folder_name(step)}.json"
 
 
-def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
+def _damage_markers(directory: StoragePath) -> dict[int, dict[str, Any]]:
     """Return the damage markers by step. A marker does not apply to a later save of the same step."""
     place = directory / CONTROL / "damaged"
     store = get_storage(directory)
@@ -464,7 +464,7 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
         return []
 
     resume_steps = claims(directory)
-    marks = _damaged(directory)
+    marks = _damage_markers(directory)
     checkpoints = [
         _inspect(directory / name, step, resume_steps, marks, tensors=tensors)
         for name, step in folders
@@ -489,7 +489,7 @@ def _order_of(checkpoint: CheckpointInfo) -> tuple[int, int, str]:
 
 def parse_step(name: str) -> int | None:
     """Parse the step from the name of a checkpoint directory."""
-    match = _FOLDER.fullmatch(name) or _PREFIX.fullmatch(name)
+    match = _FOLDER.fullmatch(name) or _IN_PLACE_FOLDER.fullmatch(name)
     return int(match[1]) if match else None
 
 
@@ -511,7 +511,7 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
         checkpoints = scan(place, tensors=False)
     else:
         # `place` is itself a checkpoint. No claims are passed, so it counts even if it was overtaken.
-        checkpoints = [_inspect(place, step_in_name, {}, _damaged(place.parent), tensors=False)]
+        checkpoints = [_inspect(place, step_in_name, {}, _damage_markers(place.parent), tensors=False)]
 
     steps = []
     for checkpoint in checkpoints:

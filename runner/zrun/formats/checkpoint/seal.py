@@ -21,7 +21,7 @@ from zrun.core.storage import reads
 from zrun.formats.checkpoint import digest as digests
 
 FORMAT: Final = 1
-_IN_FOLDER: Final = "zrun-seal.json"
+_SEAL_NAME: Final = "zrun-seal.json"
 _SIDECAR_SUFFIX: Final = ".zrun-seal"
 _THREADS: Final = 4
 _BLOCK: Final = 4 << 20
@@ -56,7 +56,7 @@ class Seal:
 def seal_path(checkpoint: Path) -> Path:
     """Return the path of a checkpoint's seal."""
     if reads.is_folder(checkpoint):
-        return checkpoint / _IN_FOLDER
+        return checkpoint / _SEAL_NAME
     return checkpoint.with_name(f".{checkpoint.name}{_SIDECAR_SUFFIX}")
 
 

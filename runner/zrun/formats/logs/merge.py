@@ -14,7 +14,7 @@ from zrun.formats.logs.follow import FileFollower, LogPosition
 
 AFTER_ERROR: Final = 40
 """Lines shown from the first error on."""
-_BEFORE_EXIT: Final = 10
+_LINES_BEFORE_EXIT: Final = 10
 """How many of its last lines are shown of a rank that has failed without logging an error."""
 _READ_AT_ONCE: Final = 32 << 20
 """The maximum bytes per read, across all files."""
@@ -126,7 +126,7 @@ def first_error(
             # Search again without the filter, to tell a rank without errors from one whose errors are filtered out.
             has_any_error = bool(_from_earliest_error(map(log_of, cause_ranks), 1, Filter()))
             if not has_any_error:
-                lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _BEFORE_EXIT), wanted.takes)
+                lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _LINES_BEFORE_EXIT), wanted.takes)
         if not lines:
             lines = _from_earliest_error(map(log_of, ranks), count, wanted)
         if lines:
@@ -137,15 +137,15 @@ def first_error(
 def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
     """Return the lines from the first error on, of the one log in which that error is the earliest."""
     excerpts = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
-    earliest = min(excerpts, key=lambda lines: _ts(lines[0])) if excerpts else []
+    earliest = min(excerpts, key=lambda lines: _timestamp(lines[0])) if excerpts else []
     return [line for line in earliest if wanted.takes(line)]
 
 
 def merge_by_time(parts: Iterable[list[Line]]) -> list[Line]:
-    return list(heapq.merge(*parts, key=_ts))
+    return list(heapq.merge(*parts, key=_timestamp))
 
 
-def _ts(line: Line) -> str:
+def _timestamp(line: Line) -> str:
     return str(line.get("ts", ""))
 
 
@@ -164,7 +164,7 @@ class Follower:
         """
         self._folder = folder
         self._wanted = wanted
-        self._newer = newer
+        self._follows_newer = newer
         self._files: dict[int, dict[int, FileFollower]] = {}
         if cursor:
             self._resume(cursor)
@@ -185,7 +185,7 @@ class Follower:
         newest = max(self._files, default=0)
         lines: list[Line] = []
         for attempt in logs_files.attempts(self._folder):
-            if attempt < newest or (attempt > newest and not self._newer):
+            if attempt < newest or (attempt > newest and not self._follows_newer):
                 continue
 
             files = self._files.setdefault(attempt, {})

@@ -18,7 +18,7 @@ from typing import Any, Final, TextIO
 from zrun.core.lenient_json import parse_object
 from zrun.core.strings.formatting import current_timestamp
 
-_FIRST: Final = ("job", "attempt", "node", "rank", "because", "why")
+_LEADING_KEYS: Final = ("job", "attempt", "node", "rank", "because", "why")
 """These keys precede all other fields, in this order."""
 
 
@@ -27,7 +27,7 @@ def log_line(program: str, level: str, msg: str, fields: Mapping[str, Any] | Non
     remaining = dict(fields or {})
     now = current_timestamp()
     line: dict[str, Any] = {"ts": now, "level": level, "program": program, "msg": msg}
-    line |= {name: remaining.pop(name) for name in _FIRST if name in remaining}
+    line |= {name: remaining.pop(name) for name in _LEADING_KEYS if name in remaining}
     line |= {name: value for name, value in remaining.items() if name not in line}
     try:
         text = json.dumps(line, ensure_ascii=False, default=str)

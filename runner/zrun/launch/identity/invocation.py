@@ -22,7 +22,7 @@ from zrun.spec.secret_values import select_secrets
 
 _ARRAY_TASK: Final = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "SGE_TASK_ID", "LSB_JOBINDEX")
 """The variables in which schedulers give the index of a task in a job array."""
-_COPY: Final = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+_COPY_INDEX: Final = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 """The variables that number the processes which a scheduler starts together; see `which_copy`."""
 
 
@@ -120,4 +120,4 @@ def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | N
     array_task = [variables.get(name) for name in _ARRAY_TASK]
     # The job's nodes are only some of the tasks of this `srun`, which may thus be running other jobs too.
     is_part_of_step = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
-    return [array_task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1 or is_part_of_step]]
+    return [array_task, [variables.get(name, "0") for name in _COPY_INDEX if spec.nodes_max == 1 or is_part_of_step]]

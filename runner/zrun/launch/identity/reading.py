@@ -69,7 +69,7 @@ class Reader:
         self._latest = time.time() + 1
 
         roots = (variables.get("SLURM_TMPDIR"), variables.get("TMPDIR"), str(_SHARED_ROOT))
-        self._temporary = [Path(root) for root in roots if root and root.startswith("/")]
+        self._temporary_roots = [Path(root) for root in roots if root and root.startswith("/")]
 
         host_name = socket.gethostname()
         machines = (variables.get("MASTER_ADDR"), variables.get("SLURM_JOB_NODELIST"))
@@ -139,7 +139,7 @@ class Reader:
 
     def _temporary_root(self, path: Path) -> Path | None:
         """Return the temporary directory that holds the path. A project may lie there, but is not temporary."""
-        root = next((root for root in self._temporary if path.is_relative_to(root)), None)
+        root = next((root for root in self._temporary_roots if path.is_relative_to(root)), None)
         is_of_project = root is not None and self._workdir.is_relative_to(root) and path.is_relative_to(self._workdir)
         return None if is_of_project else root
 
