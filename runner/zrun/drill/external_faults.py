@@ -41,6 +41,7 @@ class ExternalInjector:
         """The folder that holds the run directories."""
         self._checkpoints = checkpoints
         """The name of the checkpoints' folder within a run directory."""
+
         self._pending_faults = [fault for fault in faults if fault.kind.outside]
         """The external faults that have not been injected yet."""
         self._ending_faults = [fault for fault in self._pending_faults if fault.kind.name != "coordinator-kill"]
@@ -51,6 +52,7 @@ class ExternalInjector:
             "coordinator-kill": lambda _, traced: self._kill_program("coordinator", traced),
             "preempt": lambda _, __: self._preempt(),
         }
+
         self.launch: subprocess.Popen[bytes] | None = None
         self.preempted = 0
         """Number of preemptions injected."""

@@ -174,6 +174,7 @@ class Originals:
                 for parent in reversed(path.parents)
                 if parent.is_relative_to(mount) and os.access(parent, os.W_OK)
             ]
+
             self._stores[mount] = self.journal.originals
             for folder in writable_parents:
                 store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"

@@ -22,6 +22,7 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
         with path.open("rb") as file:
             magic = file.read(len(_NUMPY_MAGIC))
             file.seek(0)
+
             if path.suffix == ".safetensors":
                 entries = parse_header(path).tensors.items()
                 return {name: _digest(file, entry.start, entry.end - entry.start) for name, entry in entries}
