@@ -1,6 +1,7 @@
 """Attempts in this process whose resume is verified."""
 
 import gc
+from pathlib import Path
 
 import pytest
 import torch
@@ -26,6 +27,7 @@ class Attempt:
     def __init__(self, rank):
         self.rank, self.events = rank, []
         rank.notes = self
+        self.path = Path("run/node-0/rank.events").absolute()  # a slow test writes its metrics beside this file
         torch.manual_seed(rank.attempt)
         self.model = torch.nn.Sequential(torch.nn.Linear(20, 20), torch.nn.Linear(20, 20))
         self.optimizers = [torch.optim.SGD(self.model.parameters(), lr=0.001)]
