@@ -119,8 +119,9 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
     feature = FEATURES[name]
     disabled = _current().disabled
     if not is_on(name):
-        # A feature without an installer is acquired on demand, as by a Session, so its absence deserves a warning.
-        if feature.installer is None and is_disabled(feature, disabled):  # the script has asked for it
+        # zrun acquires most features by itself, through their `installer`. Any other is acquired because the script
+        # needs it, as for a Session, so warn if the user has disabled it.
+        if feature.installer is None and is_disabled(feature, disabled):
             switch_off(name, "of disable_hooks")
         return None
 
@@ -216,6 +217,13 @@ class Patches:
     Each method that attaches a hook also records how to undo that, and `remove` runs those records in reverse.
     Attaching to a target that is missing or turned off does nothing. A target that the table does not declare for this
     feature raises KeyError.
+
+    `around("GradScaler.step", hook)`, for example, goes like this:
+
+    1. `replace` looks up the original method, and passes it to `make`, a function that returns its replacement.
+    2. Here `make` is `_wrap_once`. Through `dynamo.wrap`, it builds a function that calls `hook(original, ...)`. If the
+       method contains this hook already, it returns the method itself, and nothing changes.
+    3. `_set` stores the replacement in the class. `_wrap` keeps `make`, so that `renew` can repeat these steps.
     """
 
     def __init__(self, feature: Feature, module: Any = None, unused: Collection[str] = ()) -> None:
@@ -329,11 +337,11 @@ class Patches:
 
 def _wrap_once(wrap: Callable[[Any, Any], Any], hook: Callable[..., Any], original: Any) -> Any:
     """Wrap `original` with `hook`, unless that has been done. Each wrapper lists the hooks that it contains."""
-    wrappers = getattr(original, _WRAPPERS, ())
-    if hook in wrappers:
+    contained_hooks = getattr(original, _WRAPPERS, ())
+    if hook in contained_hooks:
         return original
     hooked = wrap(original, hook)
-    setattr(hooked, _WRAPPERS, (*wrappers, hook))
+    setattr(hooked, _WRAPPERS, (*contained_hooks, hook))
     return hooked
 
 

@@ -2,8 +2,11 @@
 
 Forked children, such as DataLoader workers, must not write to it.
 
-The *control block* is the part that the agent writes, to ask for a stop or a save at a certain step. The rank reads it
-with `stop_request`, calls `acknowledge` if it has not passed that step, and later finds the request confirmed.
+The *control block* is the part that the agent writes, to ask for a stop or a save at a certain step. For example:
+
+1. The agent writes request 1, "stop after step 41". Each rank reads it with `stop_request`.
+2. A rank that has not passed step 41 calls `acknowledge(1)`. If any rank has, request 2 names a later step.
+3. Once all ranks have acknowledged a request, the agent marks it as `confirmed`, and they stop after its step.
 
 A record of several numbers has a *lock*: a counter that is odd during a write, so that a reader can discard a torn
 record. The *ring* has the last 64 collectives, each in the slot of its number modulo 64.
@@ -291,7 +294,8 @@ class HeartbeatWriter:
         layout.U64.pack_into(self._map, layout.COLL_BYTES, size)
         layout.U32.pack_into(self._map, layout.COLL_GROUP, group)
         layout.U8.pack_into(self._map, layout.COLL_OP, op)
-        # On a device, autograd's threads start collectives for the training thread.
+        # Another thread's collective runs in the background of the training. One on a device never counts as such,
+        # because there autograd's threads start collectives on behalf of the training thread.
         self._map[layout.COLL_IN_BACKGROUND] = not on_device and threading.get_ident() != self._meeting_thread
         layout.F64.pack_into(self._map, layout.COLL_ENTERED_AT, now)
         layout.U64.pack_into(self._map, layout.COLL_SEQ, sequence)
@@ -324,9 +328,13 @@ class HeartbeatWriter:
         layout.U64.pack_into(self._map, layout.COLL_DONE, self._oldest_unfinished() - 1)
 
     def show_oldest(self, sequences: Iterable[int]) -> None:
-        """Keep these unfinished collectives, each group's oldest, readable after the ring has lost them."""
+        """Keep these unfinished collectives, each group's oldest, readable after the ring has lost them.
+
+        If collective 6 is still pending when 70 takes its slot, its record is copied to the slots at OLDEST_AT. The
+        copy needs no clearing, because the agent ignores it once COLL_DONE has reached 6.
+        """
         if self._in_ring(self._oldest_unfinished()):
-            return  # the agent ignores earlier records, because they are below COLL_DONE
+            return
         lost = [self._unfinished[sequence] for sequence in sequences if not self._in_ring(sequence)]
         slots = b"".join(record.ljust(layout.SLOT_SIZE, b"\0") for record in lost[: layout.OLDEST_SLOTS])
         size = layout.OLDEST_SLOTS * layout.SLOT_SIZE

@@ -225,6 +225,7 @@ class ObjectStore:
         return -1
 
     def identity(self, place: StoragePath) -> int:  # noqa: ARG002 - a bucket is not mounted
+        """Return the id of the file system at `place`, by which callers notice a changed mount. It is constant here."""
         return 0
 
     def abort_uploads(self, directory: ObjectPath, stale: Callable[[str], bool]) -> int:

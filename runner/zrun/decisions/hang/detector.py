@@ -257,18 +257,20 @@ class HangDetector:
         names = phase_names or {}
         # Work out which collective each stalled GPU waits in.
         positions = resolve_waits(rows, standings or {})
-        running = [row for _, row in sorted(rows.items()) if not row.has_finished]
-        self._learn(running, resumed_step, names)
+        unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
+        self._learn(unfinished_rows, resumed_step, names)
         live_ranks = [
             self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), positions.get(row.rank, ()), now)
-            for row in running
+            for row in unfinished_rows
         ]
         is_any_in_collective = any(observed.inside for observed in live_ranks)
         live_ranks = [
             self._without_steps(observed, now) if is_any_in_collective and not observed.row.step else observed
             for observed in live_ranks
         ]
-        live_ranks = [self._after_training(observed, others_ended=len(running) < len(rows)) for observed in live_ranks]
+        live_ranks = [
+            self._after_training(observed, others_ended=len(unfinished_rows) < len(rows)) for observed in live_ranks
+        ]
 
         events = self._suspend(live_ranks, now)
         if self._suspended:
@@ -280,7 +282,7 @@ class HangDetector:
             suspicion = self._check_stopped(live_ranks, now) or self._check_early_exit(rows, live_ranks, nodes, now)
             suspicion = suspicion or self._check_communicator(live_ranks, errors or {})
             # The others may be waiting legitimately for an unmonitored rank.
-            has_unmonitored_rank = any(RowFlag.UNSEEN in row.flags for row in running)
+            has_unmonitored_rank = any(RowFlag.UNSEEN in row.flags for row in unfinished_rows)
             # After a rank has exited, the others' wait is left to `_check_early_exit`.
             exit_explains_wait = len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks)
             if suspicion is None and not has_unmonitored_rank and not exit_explains_wait:
@@ -312,18 +314,23 @@ class HangDetector:
                 history.rate.record(row, now)
 
     def _learn(self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str]) -> None:
-        """Learn durations from the slowest rank. Time under suspicion does not count as step time."""
+        """Learn durations from the slowest rank.
+
+        An attempt that resumes from step 100 has the `first_step` 101. A row at step 105 has the duration of step 104
+        in `step_s`. That is recorded as the attempt's 4th step, by which `Limits` tells it from a warm-up step. The
+        quiet time at the previous check counts instead if it was longer, unless a suspicion stands.
+        """
         longest_step_s = 0.0
         steps_since_first = 0
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first_step:
-                # The first report may come some steps late, so count from the resume. A loop that zrun can stop at a
-                # step may have resumed without having said so yet, and its first reported step is used instead.
+                # The first row may come some steps late, so prefer the step after the resume, or step 1. But a loop
+                # with STOPS_AT_STEP may yet report a resume, so without one, only its row can be trusted.
                 is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
                 history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
 
-            # Once a new step has begun, `step_s` is the duration of the previous one. A debugged step is passed over.
+            # Learn when a new step has begun, unless the one before it had a debugger prompt.
             if row.step > max(history.step, history.first_step, self._debugged_step + 1):
                 steps_since_first = max(steps_since_first, row.step - history.first_step)
                 longest_step_s = max(longest_step_s, row.step_s)
@@ -509,12 +516,14 @@ class HangDetector:
         confidence = confidence_of(diagnosis, live_ranks, [reason], provable=False)
         because = [reason, *diagnosis.because]
         suspicion = self._build_suspicion(diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
+        # The culprits may have been making progress all along, so only that of a waiting rank withdraws this suspicion.
         return replace(suspicion, quiet_s={observed.rank: observed.quiet_s for observed in overdue})
 
     def _check_stalled(self, live_ranks: Sequence[ObservedRank], now: float) -> _Suspicion | None:
         """Detect ranks that have made no progress within the timeout of their phase.
 
-        Once a rank is over its limit, the diagnosis names the culprits:
+        Once a rank is over its limit, the diagnosis names the culprits. A *second sign* speaks for a hang: peers wait
+        for them, or they use no CPU, are in state D or are blocked on the GIL.
 
             The culprits                              Result
             have progressed within their own limit    at most a report that they are slow
@@ -522,12 +531,16 @@ class HangDetector:
             are over it, without a second sign        a suspicion after 1.5 times the limit, if they have a step
 
         Provably mismatched collectives are reported after `_MISMATCH_LIMIT`, even if no rank is over its limit.
+
+        Signs of work or of a deliberate wait speak against a hang. They prevent no suspicion, but mark it as `busy`.
         """
-        alive = [observed for observed in live_ranks if observed.row.state != "T"]
-        overdue = any(observed.over for observed in alive)
-        may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in alive)
+        unstopped_ranks = [observed for observed in live_ranks if observed.row.state != "T"]
+        is_any_over_limit = any(observed.over for observed in unstopped_ranks)
+        may_mismatch = any(
+            observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in unstopped_ranks
+        )
         # A stopped rank is left to `_check_stopped`.
-        if not (overdue or may_mismatch) or len(alive) < len(live_ranks):
+        if not (is_any_over_limit or may_mismatch) or len(unstopped_ranks) < len(live_ranks):
             return None
 
         diagnosis = _diagnose(live_ranks, self.meetings)
@@ -537,7 +550,7 @@ class HangDetector:
         limits = [observed.limit for observed in culprits]
         if provable and diagnosis.kind == "mismatched":
             limits.append(_MISMATCH_LIMIT)
-        elif not overdue:
+        elif not is_any_over_limit:
             return None
 
         # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
@@ -547,12 +560,12 @@ class HangDetector:
         if quiet < limit.seconds:
             return self._check_slow(diagnosis, limit, len(live_ranks))
 
-        signs = find_second_signs(diagnosis, limit)
-        computing = not signs and not any(observed.blocked for observed in culprits)
-        if not signs:
+        second_signs = find_second_signs(diagnosis, limit)
+        computing = not second_signs and not any(observed.blocked for observed in culprits)
+        if not second_signs:
             if not all(observed.row.step for observed in culprits) or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
                 return None
-            signs = [f"step {culprits[0].row.step} unchanged"]
+            second_signs = [f"step {culprits[0].row.step} unchanged"]
 
         because = [
             (
@@ -562,23 +575,23 @@ class HangDetector:
         ]
         if not all(observed.recorded for observed in live_ranks):
             because.append("collectives are not recorded for this script: only step progress is known")
-        confidence = confidence_of(diagnosis, live_ranks, signs, provable=provable)
+        confidence = confidence_of(diagnosis, live_ranks, second_signs, provable=provable)
 
-        work = self._signs_of_work(diagnosis, now)
+        work_signs = self._signs_of_work(diagnosis, now)
         if computing:
             suspects = format_ranks(observed.rank for observed in culprits)
-            work.append(f"the CPU is busy, and no rank is waiting for {suspects}")
-        waits: list[str] = []
+            work_signs.append(f"the CPU is busy, and no rank is waiting for {suspects}")
+        waiting_signs: list[str] = []
         # A patience that the user has set is not extended for deliberate waits.
         if not provable and self._watchdog.patience_s is None:
-            waits = self._signs_of_waiting(diagnosis, live_ranks)
+            waiting_signs = self._signs_of_waiting(diagnosis, live_ranks)
 
         text = summarize_stall(diagnosis, len(live_ranks))
-        because += signs
-        if not provable:  # signs of life explain only why zrun waits
-            because += work + waits
+        because += second_signs
+        if not provable:  # these signs explain a longer wait, and a proved hang gets none
+            because += work_signs + waiting_signs
         return self._build_suspicion(
-            diagnosis, text, because, confidence, busy=bool(work or waits), on_purpose=bool(waits)
+            diagnosis, text, because, confidence, busy=bool(work_signs or waiting_signs), on_purpose=bool(waiting_signs)
         )
 
     def _signs_of_waiting(self, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> list[str]:

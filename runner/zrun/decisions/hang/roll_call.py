@@ -30,7 +30,11 @@ _MAX_LISTED_RANKS: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class ObservedRank:
-    """One live rank as observed in the current check."""
+    """One live rank as observed in the current check.
+
+    `inside`, `awaits_peers` and `blocked` say that it appears to wait, and each includes the one before. They hold for
+    an asynchronous collective too, during which the script runs on. Only `is_held` rules that out.
+    """
 
     row: RankRow
     node: str
@@ -65,7 +69,7 @@ class ObservedRank:
 
     @property
     def awaits_peers(self) -> bool:
-        """It is in a collective, or in a meeting; see meetings.py."""
+        """It is in a collective, or in a *meeting*, one of zrun's own exchanges among all ranks."""
         return self.inside or self.row.meeting
 
     @property
@@ -101,7 +105,16 @@ class Diagnosis:
     """The ranks that cause a stall and the ranks that only wait for them."""
 
     kind: str
-    """not-arrived, behind, deadlock, mismatched, stalled-in-collective, inconclusive, all-in-loader or all-stuck.
+    """What the evidence shows. With two ranks, for example:
+
+        Kind                        Rank 0               Rank 1                 Culprits
+        not-arrived                 in all_reduce #17    has left #16           rank 1
+        behind                      in all_reduce #17    still in #16           rank 1
+        mismatched                  in all_reduce #17    in broadcast #17       both
+        stalled-in-collective       in all_reduce #17    in all_reduce #17      both
+        inconclusive                in all_reduce #17    has left #17           both
+        deadlock                    waits in group A     waits in group B       both
+        all-in-loader, all-stuck    has left #16         has left #16           both
 
     detector.py adds stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
     """
@@ -151,8 +164,6 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     2. The wait graph (wait_graph.py) follows the waits across process groups. It needs every rank's positions.
     3. Ranks that take steps without any collective are independent, so each is judged by its own limit.
     4. Otherwise all ranks are compared as one group, by their counts of collectives and then by their steps.
-
-    The culprits have `not-arrived` if they are in no collective, and are `behind` in an earlier collective or step.
     """
     recorded = all(observed.recorded for observed in live_ranks)
     cause = None
@@ -197,16 +208,16 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
 
 def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Find the ranks that wait for nobody. Counts of sends and receives cannot be compared between ranks."""
-    free = [observed for observed in live_ranks if not observed.inside]
-    paired = [observed for observed in live_ranks if observed.in_point_to_point]
+    outside = [observed for observed in live_ranks if not observed.inside]
+    transferring = [observed for observed in live_ranks if observed.in_point_to_point]
     # A pipeline stage computes while its last send is pending, so only a receive shows that it waits.
-    sending = [observed for observed in paired if observed.stages and observed.row.coll_op == "send"]
-    culprits = free or sending or paired
+    sending = [observed for observed in transferring if observed.stages and observed.row.coll_op == "send"]
+    culprits = outside or sending or transferring
     named = {observed.rank for observed in culprits}
     waiting = [observed for observed in live_ranks if observed.rank not in named]
 
     # The culprits are clear if they wait for nothing, or if there is only one.
-    if waiting and (free or len(culprits) == 1):
+    if waiting and (outside or len(culprits) == 1):
         return Diagnosis("not-arrived", culprits, waiting)
     if waiting or any(observed.stages for observed in live_ranks):
         return Diagnosis("inconclusive", culprits, waiting, [_by_collective(live_ranks)])

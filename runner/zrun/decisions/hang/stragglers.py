@@ -226,27 +226,26 @@ class StragglerDetector:
         if len(recent) < SAMPLES:
             return []
 
-        stages: dict[tuple[int, ...], list[int]] = {}
+        ranks_by_stage: dict[tuple[int, ...], list[int]] = {}
         for rank in sorted(recent[-1].own):
-            stages.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
+            ranks_by_stage.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
 
-        # For each slow rank, the samples of its own stage.
-        slow: dict[int, Sequence[_Sample]] = {}
-        for ranks in stages.values():
+        samples_by_slow_rank: dict[int, Sequence[_Sample]] = {}
+        for ranks in ranks_by_stage.values():
             peer_samples = [sample.among(ranks) for sample in recent]
-            slow |= dict.fromkeys(_find_slow(peer_samples), peer_samples)
+            samples_by_slow_rank |= dict.fromkeys(_find_slow(peer_samples), peer_samples)
 
         stragglers: list[Straggler] = []
-        for node in sorted({nodes.get(rank, "") for rank in slow}):
+        for node in sorted({nodes.get(rank, "") for rank in samples_by_slow_rank}):
             node_ranks = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
-            slow_ranks = [rank for rank in node_ranks if rank in slow]
+            slow_ranks = [rank for rank in node_ranks if rank in samples_by_slow_rank]
             is_whole_node = len(slow_ranks) == len(node_ranks) >= _MIN_RANKS_PER_SLOW_NODE
             groups = [slow_ranks] if is_whole_node else [[rank] for rank in slow_ranks]
-            stragglers += [_summarize(group, node, slow[group[0]]) for group in groups]
-        return stragglers + _find_slow_stages(stages, nodes, recent)
+            stragglers += [_summarize(group, node, samples_by_slow_rank[group[0]]) for group in groups]
+        return stragglers + _find_slow_stages(ranks_by_stage, nodes, recent)
 
     def _recent(self) -> Sequence[_Sample]:
-        """Return the latest samples that together span enough steps."""
+        """Return the fewest latest samples that number at least SAMPLES and span STEPS steps, or else none."""
         samples = list(self._samples)
         for start in range(len(samples) - SAMPLES, -1, -1):
             # A sample's step is the end of its window, so the first window adds its ten steps to this difference.
@@ -256,26 +255,31 @@ class StragglerDetector:
 
 
 def _find_slow(recent: Sequence[_Sample]) -> set[int]:
-    """Return the ranks that are slower than the others in these samples."""
+    """Return the ranks whose own time is at least MIN_SLOWDOWN times their peers' median in 80 % of the samples."""
     if any(len(sample.own) < 2 for sample in recent):
         return set()
 
     # `_is_slow` takes a pass over all ranks for each rank. So first keep only the ranks that exceed a cheap lower bound
     # of the threshold in most samples.
     thresholds = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
-    suspects = [
+    candidates = [
         rank
         for rank in recent[-1].own
         if 2 * sum(own.get(rank, 0.0) >= threshold for own, threshold in thresholds) > len(thresholds)
     ]
-    slow = {rank for rank in suspects if _is_slow(rank, recent)}
+    slow = {rank for rank in candidates if _is_slow(rank, recent)}
     return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
 
 
 def _find_slow_stages(
     stages: Mapping[tuple[int, ...], Sequence[int]], nodes: Mapping[int, str], recent: Sequence[_Sample]
 ) -> list[Straggler]:
-    """Return the pipeline stages that are slower than the others. `stages` has the ranks that run the same ones."""
+    """Return the pipeline stages that are slower than the others.
+
+    `stages` is {(0,): [0, 1], (1,): [2, 3]} if ranks 0 and 1 run stage 0, and ranks 2 and 3 stage 1. The key () has the
+    ranks without a stage. To reuse the comparison of ranks, ranks 0 and 2 stand in for their stages, each with its
+    stage's median time. A slow stand-in is then replaced by all the ranks of its stage.
+    """
     known = {indices: ranks for indices, ranks in stages.items() if indices}
     stage_samples = [sample.by_stage(known.values()) for sample in recent]
     slow = _find_slow(stage_samples)

@@ -11,10 +11,14 @@ long as it likes, so the rank does not count as waiting in it.
 For example, rank 0 is in all_reduce #8 of group A, in which rank 1 has only reached #7. Rank 1 is in all_gather #5 of
 group B, in which rank 2 has only reached #4. Rank 2 is in no collective, so it is the culprit, and has `not-arrived`.
 
-A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. The rank is `inside` it until it
-is finished or overtaken, and `blocking` means that the caller is known to be blocked there. `oldest` is set if the
-group has an earlier unfinished collective, or an overtaken one. `first_unfinished` is `oldest`, or else the position
-itself.
+A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. `blocking` means that the caller
+is known to be blocked there. If that collective is #8, the other fields are:
+
+    Unfinished        inside    oldest    first_unfinished
+    none              False     None      #8
+    #8                True      None      #8
+    #6, #7 and #8     True      #6        #6
+    #8, overtaken     False     #8        #8
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -65,7 +69,12 @@ class _WaitGraph:
     """The wait-for graph.
 
     Ranks at the same position wait for the same ranks. Storing edges per position instead of per pair of ranks lets
-    this scale to thousands of ranks.
+    this scale to thousands of ranks. For the example at the top of this module:
+
+        place              {0: (A, 8), 1: (B, 5)}
+        behind             {(A, 8): (1,), (B, 5): (2,)}
+        awaited_by(0)      (1,)
+        reached((A, 8))    {1, 2}
     """
 
     inside: Mapping[int, GroupPosition]
@@ -98,34 +107,35 @@ _Position = tuple[int, int]
 
 def find_wait_cause(standings: Standings) -> WaitCause | None:
     """Return the cause of the wait, or None if no rank has an unfinished collective."""
-    waits = _build_graph(standings)
-    inside = waits.inside
+    graph = _build_graph(standings)
+    inside = graph.inside
     if not inside:
         return _find_overtaken(standings)
 
-    awaited_ranks = {place: waits.reached(place) for place in waits.behind}
+    awaited_ranks = {place: graph.reached(place) for place in graph.behind}
     # The chains of waits end at the ranks that wait for nobody.
-    chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not waits.awaited_by(rank)})
+    chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not graph.awaited_by(rank)})
     outside = tuple(rank for rank in chain_ends if rank not in inside)
     mismatch = _prove_mismatch(standings)
-    # A rank that has yet to arrive may be saving, so the proof waits for it.
+    # A proved mismatch ends the attempt at once. So it is held back while an awaited rank that has no part in it is
+    # outside all collectives, because that rank may be saving.
     if mismatch is not None and set(outside) <= set(mismatch.culprits):
         return mismatch
 
     # No collective lacks a member, and yet they do not finish.
-    if not any(waits.behind.values()):
+    if not any(graph.behind.values()):
         stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
         return _find_contradiction(inside, standings) or stall
     if outside:
-        return WaitCause("not-arrived", outside, _describe_waits(outside, waits))
-    if cycle := _find_cycles(waits, awaited_ranks):
+        return WaitCause("not-arrived", outside, _describe_waits(outside, graph))
+    if cycle := _find_cycles(graph, awaited_ranks):
         certain = all(inside[rank].blocking for rank in cycle)
         sides = _first_rank_of_each(
             _group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group))
         )
-        return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain, sides)
+        return WaitCause("deadlock", cycle, _describe_cycle(cycle, graph), certain, sides)
     # The chains end at ranks that are stuck in another collective, which all of its members have entered.
-    return WaitCause("behind", tuple(chain_ends), _describe_waits(tuple(chain_ends), waits))
+    return WaitCause("behind", tuple(chain_ends), _describe_waits(tuple(chain_ends), graph))
 
 
 def _build_graph(standings: Standings) -> _WaitGraph:

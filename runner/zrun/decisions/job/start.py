@@ -233,14 +233,20 @@ def _is_in_setup(job: Job, node: Member) -> bool:
 
 
 def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None:
-    """Move to RUNNING and close the previous incident, now that every rank has completed a step."""
+    """Move to RUNNING and close the previous incident, now that the attempt has started.
+
+    The event may come again for the same attempt. A script with slow imports, for example, gets two:
+
+    1. `first_step=0`: the ranks are alive, but show no steps. The job becomes RUNNING, and the incident is closed.
+    2. `first_step=101, resumed_step=100`: they have resumed and taken a step after all. This is a *correction*, which
+       rewrites the attempt's record and the cost of the closed incident.
+    """
     job = context.job
     current = job.current
     if current is None or event.attempt != current.number:
         return
 
-    # The event may come again, to correct one from before the first step or the resume was known.
-    looked_stepless = current.first_step == 0 and event.first_step != 0  # because of slow imports
+    looked_stepless = current.first_step == 0 and event.first_step != 0
     is_resume_news = current.resumed_step is None and bool(event.resumed_step)
     is_correction = current.started_at is not None
     if is_correction and not (looked_stepless or is_resume_news):
@@ -331,7 +337,8 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
         return
 
     incident.recovered_s = context.now - incident.opened_at
-    # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
+    # Say attempt 1 fails after step 120, attempt 2 before its first step, and attempt 3 resumes from step 100. The 20
+    # lost steps show only now, so they go to the incident of attempt 2, although attempt 1 has trained them.
     last_trained = next(
         (
             attempt

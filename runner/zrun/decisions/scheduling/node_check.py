@@ -109,6 +109,7 @@ def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pa
         # With the good nodes a and b, listing c twice gives the pairs (a, c) and (b, c).
         suspects *= len(good)
     if good:
+        # The good nodes take turns: a and b with c, d and e give (a, c), (b, d) and (a, e).
         return list(zip(good * _MAX_PAIRS_PER_NODE, suspects, strict=False))
 
     # No node has done well, so each tries its other neighbour.
@@ -201,14 +202,18 @@ class PairTest:
     def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
         """Set the result once no further answer can change it.
 
-        A node that has not answered shares its partner's failure if it is in the all-reduce. Otherwise it is awaited
-        until the deadline, unless it has disconnected or its partner could not even start the test.
+        For a node that has not answered, the first of these cases applies:
+
+            it is in the all-reduce, and its partner has failed    it is given the partner's error
+            its partner could not even start the test              _NO_ANSWER
+            it has disconnected, or the deadline has passed        _NO_ANSWER
+            otherwise                                              the result stays None
         """
         awaited = [node for node in self.nodes if node not in self.outcomes]
         failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
         has_not_started = failure is not None and failure.stage == "startup"
 
-        if failure is not None and self.reducing.keys() >= set(awaited):  # the other waits for a partner that is gone
+        if failure is not None and self.reducing.keys() >= set(awaited):
             assumed_outcome = CheckOutcome("all-reduce", failure.error)
         elif awaited and not has_not_started and now < self.deadline and all(map(is_present, awaited)):
             return
@@ -253,7 +258,8 @@ class Check:
         results = [test.result for test in self.tests if test.result is not None]
         running = [test for test in self.tests if test.result is None]
         if running and self._round == ROUNDS and self._are_nodes_cleared(results):
-            running = [test for test in running if test.reducing_s(now) is not None]  # only a link is in question
+            # The remaining tests can only show a broken link, so wait only for those that have reached the all-reduce.
+            running = [test for test in running if test.reducing_s(now) is not None]
 
         limit_s = self._overdue_after_s()
         # Keep waiting unless every unfinished test is overdue.
@@ -280,7 +286,7 @@ class Check:
         self.tests += [PairTest(pair, now + round_limit_s(self._timeout_s)) for pair in pairs]
 
     def _overdue_after_s(self) -> float | None:
-        """Return the time after which an all-reduce is overdue; None until half of the first round has passed."""
+        """Return the time after which an all-reduce is overdue; None until half of a round's pairs have passed."""
         passed = (test for test in self.tests if test.result is not None and test.result.passed)
         durations_s = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
         if self._can_replace is None or not durations_s or 2 * len(durations_s) < len(self._nodes) // 2:

@@ -9,7 +9,7 @@ other and correctly continue training. Ranks that complete collectives together 
 
 A *member* is a node of the latest attempt. These words say what is known about one:
 
-    fresh      it has reported since this coordinator started
+    fresh      it has reported since this coordinator started, and is not awaited to reconnect
     gone       its agent has disconnected, so its lease is running out
     silent     its lease has expired
     excused    it is silent, but so are all members
@@ -17,6 +17,13 @@ A *member* is a node of the latest attempt. These words say what is known about 
     fenced     a scheduler has killed everything on it
     lost       it is silent, and the job may go on without it (`is_lost`)
     down       it is lost, or has reported that its workers are gone (`is_down`)
+
+For example, in a job on nodes a and b:
+
+1. Only b falls silent. Its agent has stopped its ranks by now, so b is lost, and the job can restart.
+2. Both fall silent. They are excused, and the job waits.
+3. Then a reports again. b is no longer silent or excused, but not fresh either, and the RECONNECT timer starts. Unless
+   b reports before that fires, it becomes silent again, and this time it is lost.
 
 The handlers of events come first, and the questions about nodes follow. Last is `classify_silence`, with which the
 coordinator decides whether to send a `NodeSilent` event.
@@ -202,7 +209,8 @@ def mark_silent(context: EventContext, event: NodeSilent) -> bool:
 def expire_disconnected(context: EventContext, node: Member) -> bool:
     """Mark a disconnected node silent when its lease expires, and return whether it was marked.
 
-    If no peer is in contact either, the decision is left to `NodeSilent`.
+    If all its peers are out of contact too, and none is lost, they may still be training together. The node is then
+    left for the `NodeSilent` event, which can excuse it.
     """
     others = [other for other in members(context.job) if other is not node]
     has_peer_in_contact = any(other.fresh and not other.silent and not other.gone for other in others)

@@ -54,7 +54,16 @@ class QuarantineDecision:
 
 
 def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> QuarantineDecision | None:
-    """Return the quarantine decision, or None if no batch is implicated. Does not modify the job."""
+    """Return the quarantine decision, or None if no batch is implicated. Does not modify the job.
+
+    For a Session with `quarantine_after: 2`, and the same error on the same rank each time:
+
+        Attempt    Fails on              Result
+        1          batch A in step 41    None: one strike is too few
+        2          batch A in step 41    entries=(A,), and `poison_step` becomes 41
+        3          batch B in step 41    lift=(A,): the skip has not helped
+        or 3       batch C in step 90    None: step 41 has completed, so this is the first strike against C
+    """
     failure = verdict.failure
     spec = job.spec
     bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
@@ -273,8 +282,12 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
 
 
 def strike_key(job: Job, failure: Failure) -> str:
-    """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`."""
-    if _is_in_framework_step(failure):  # an augmentation may change the id, and either of two ranks may raise first
+    """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`.
+
+    A repeat must have the same key. So a framework's has neither the batch's id, which a random augmentation may
+    change, nor the rank, since either of two failing ranks may raise first.
+    """
+    if _is_in_framework_step(failure):
         error = failure.code if _is_device_failure(job, failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
     return f"{failure.batch}@{failure.rank}"

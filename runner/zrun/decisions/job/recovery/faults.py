@@ -110,9 +110,14 @@ def fail_attempt(
 def check_member(context: EventContext, node: Member) -> None:
     """Handle a node report that itself shows that the attempt cannot continue.
 
-    A node shows that in three ways: it reports a failed rank, it has a new agent (another `boot`) without the ranks, or
-    it is idle although it has `seen` the order for this attempt. The first such report fails the attempt. During a
-    stop, a failed rank forces the stop instead. After another fault, a node without its ranks joins that incident.
+    The effect depends on the job's stage:
+
+        The node reports                           TRAINING        SETTLING     ENDING       LEAVING
+        a failed rank                              fail_attempt    -            -            force_stop
+        a new agent (`boot`) without the ranks     fail_attempt    lost node    lost node    -
+        idle, but has `seen` the attempt's order   fail_attempt    lost node    -            -
+
+    A lost node is added to the incident that is already open.
     """
     job = context.job
     current = job.current
@@ -127,8 +132,7 @@ def check_member(context: EventContext, node: Member) -> None:
     elif job.stage in LEAVING:
         if runs_attempt and node.doing is Doing.FAILED:
             force_stop(context)
-    elif job.stage not in TRAINING:
-        # The attempt has already failed (SETTLING or ENDING). The branches after this one are for a healthy attempt.
+    elif job.stage not in TRAINING:  # SETTLING or ENDING
         gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
         if not runs_attempt and (node.boot != assignment.boot or gave_up):
             _add_lost_node(context, node)
@@ -182,7 +186,15 @@ def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None
 
 
 def handle_suspicion(context: EventContext, event: Suspected) -> None:
-    """Report a suspected hang immediately, and end the attempt on proof or when patience runs out."""
+    """Report a suspected hang immediately, and end the attempt on proof or when patience runs out.
+
+    The detector reports again whenever the suspect changes, and the first timer to fire ends the attempt:
+
+    1. The suspect is idle. PATIENCE starts, with perhaps 30 s.
+    2. It shows work. PATIENCE is cancelled, and BUSY starts, with perhaps 30 minutes.
+    3. It is idle again. BUSY runs on. An adaptive PATIENCE starts over, because work may come in bursts. One that the
+       user has set continues with what was left of it (`patience_left_s`).
+    """
     job = context.job
     if event.attempt != job.attempt or job.stage not in TRAINING or job.stage is Stage.SUSPENDED:
         return
@@ -198,9 +210,9 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s
-    # The automatic patience depends on whether the suspect stalls in the script's own code.
+    # The adaptive patience is longer in the script's own code, so it starts over if the stall enters or leaves that.
     if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
-        context.cancel_timers(PATIENCE)  # another minimum applies
+        context.cancel_timers(PATIENCE)
     incident.suspected = event
     # An event has `paths` if the ranks have run different code.
     incident.headline = summarize_paths(event.paths) if event.paths else with_source_lines(event)
@@ -248,10 +260,7 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
 
 
 def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
-    """Give a suspect the full patience instead of that for an idle one.
-
-    An explicit patience is paused meanwhile. An automatic one starts over, because work may come in bursts.
-    """
+    """Replace the PATIENCE timer with the longer BUSY timer, which is left as it is if it runs already."""
     timers = context.job.timers
     if PATIENCE in timers and not is_adaptive(context.job):
         incident.patience_left_s = max(0.0, timers[PATIENCE] - context.now)
@@ -414,7 +423,8 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
 
     lost_again = [node for node in lost_nodes if node in lost_earlier]
     is_single_node = job.current is None or len(job.current.assignments) == 1
-    # A pod may be killed for a sudden need of memory, at the same point of each attempt.
+    # A single node interrupts no other, so its losses stay unlimited. A Kubernetes pod's do not, because it may be
+    # killed for a sudden need of memory at the same point of each attempt, and would then restart forever.
     is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
     if verdict.fault is not FaultClass.NODE or (is_single_node and not is_pod) or not lost_again:
         return verdict

@@ -90,7 +90,17 @@ def _implicated_nodes(failure: Failure, new_nodes: list[str]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out."""
+    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out.
+
+    What `charge` records depends on which field is set:
+
+        Field            Uses a budget    Counts as an attempt without progress    Remembered, to recognize a repeat
+        free or unfit    no               no                                       no
+        move             no               no                                       yes
+        charged          yes              if it made none (see below)              yes
+
+    A quarantine counts as progress, and an infrastructure fault leaves that count as it is.
+    """
 
     restart: bool
     reason: str
@@ -100,7 +110,7 @@ class Decision:
     lift: tuple[str, ...] = ()
     """The data to take back, because leaving it out has not helped."""
     unfit: tuple[str, ...] = ()
-    """Nodes to exclude from this job. If there are any, no budget is charged."""
+    """New nodes on which the job could not start. Those in `exclude` are suspected of a fault instead."""
     hint: str = ""
     """What the user can do if a plain `zrun resume` would fail again."""
     sync_steps: tuple[int, int] | None = None
@@ -187,17 +197,20 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
-    all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
+    # If all nodes are shutting down, the next two rules must not fail the job. A restart that finds no node ends it as
+    # PREEMPTED instead (job/start.py).
+    all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
     if _has_no_restarts(job) and not all_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
-    if (wait := decide_wait(job, attempt, incident)) is not None:
-        if wait.delay_s is None:
-            return Decision(restart=False, reason=wait.reason)
-        delay_s = 0.0 if all_leave else wait.delay_s
-        return Decision(restart=True, reason=wait.reason, backoff_s=delay_s, free=True, waits=True)
+    # An outage is retried for free until `restart.outage_wait` is over. A wait without a delay means giving up.
+    if (outage_wait := decide_wait(job, attempt, incident)) is not None:
+        if outage_wait.delay_s is None:
+            return Decision(restart=False, reason=outage_wait.reason)
+        delay_s = 0.0 if all_leave else outage_wait.delay_s
+        return Decision(restart=True, reason=outage_wait.reason, backoff_s=delay_s, free=True, waits=True)
 
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
     if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
@@ -212,8 +225,8 @@ def _decide_by_cause(
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
         reason = "not retried: the script has taken no step with any of zrun's values for its resume option"
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
-    refusals = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
-    if _has_code(incident, ErrorCode.OPTION_REFUSED) and refusals < _MAX_OPTION_TRIES:
+    refused_values = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
+    if _has_code(incident, ErrorCode.OPTION_REFUSED) and refused_values < _MAX_OPTION_TRIES:
         return Decision(restart=True, reason="trying the next value for the script's resume option", free=True)
 
     newcomers = find_faulty_new_nodes(job, attempt, incident)
@@ -221,20 +234,19 @@ def _decide_by_cause(
         return Decision(restart=True, reason=_describe_exclusion(newcomers), unfit=newcomers)
     if broken := find_broken_nodes(incident):
         return _decide_for_hardware(job, attempt, broken)
-    if rule is None and (moved := _decide_to_move(job, attempt, incident, verdict)):
-        return moved
+    if rule is None and (move_decision := _decide_to_move(job, attempt, incident, verdict)):
+        return move_decision
 
-    # These are crashes of a node's agent or shim, not of the script.
-    crashes = consecutive_crashes(job, incident)
-    if rule is None and (special := _decide_by_blame(job, attempt, incident, verdict, crashes)):
-        return special
+    agent_or_shim_crashes = consecutive_crashes(job, incident)
+    if rule is None and (blame_decision := _decide_by_blame(job, attempt, incident, verdict, agent_or_shim_crashes)):
+        return blame_decision
 
     decision = _decide_by_budget(
         job, attempt, verdict.fault, f"restart.rules say restart for {rule.what}; " if rule else ""
     )
-    if decision.restart and (wait := crash_backoff_s(crashes)) > decision.backoff_s:
-        reason = f"{crashes} attempts in a row failed on {verdict.node}; retrying in {wait:g} s"
-        return replace(decision, reason=reason, backoff_s=wait)
+    if decision.restart and (backoff_s := crash_backoff_s(agent_or_shim_crashes)) > decision.backoff_s:
+        reason = f"{agent_or_shim_crashes} attempts in a row failed on {verdict.node}; retrying in {backoff_s:g} s"
+        return replace(decision, reason=reason, backoff_s=backoff_s)
     # After a device error, the retry waits for the GPU in the suspect steps, to find the step that causes it.
     if decision.restart and (steps := steps_to_synchronize(job, verdict.failure)):
         return replace(decision, sync_steps=steps)
