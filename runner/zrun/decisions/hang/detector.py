@@ -265,14 +265,15 @@ class HangDetector:
         ]
         is_any_in_collective = any(observed.inside for observed in live_ranks)
         live_ranks = [
-            self._without_steps(observed, now) if is_any_in_collective and not observed.row.step else observed
+            self._with_stepless_limit(observed, now) if is_any_in_collective and not observed.row.step else observed
             for observed in live_ranks
         ]
         live_ranks = [
-            self._after_training(observed, others_ended=len(unfinished_rows) < len(rows)) for observed in live_ranks
+            self._with_post_training_limit(observed, others_ended=len(unfinished_rows) < len(rows))
+            for observed in live_ranks
         ]
 
-        events = self._suspend(live_ranks, now)
+        events = self._track_suspension(live_ranks, now)
         if self._suspended:
             return events
         if self.is_idle:
@@ -372,7 +373,7 @@ class HangDetector:
         stages = self.stages.get(row.rank, ())
         return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
 
-    def _without_steps(self, observed: ObservedRank, now: float) -> ObservedRank:
+    def _with_stepless_limit(self, observed: ObservedRank, now: float) -> ObservedRank:
         """Give a rank that shows no steps a limit that is based on the time between its collectives.
 
         A loop without an optimizer never seems to leave its setup. A setup limit that the user has set stays in force.
@@ -385,7 +386,7 @@ class HangDetector:
         history.quiet_s = min(history.quiet_s, history.rate.idle_s(now))
         return replace(observed, quiet_s=history.quiet_s, limit=limit)
 
-    def _after_training(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
+    def _with_post_training_limit(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
         """Extend the timeout for post-training work, such as a final test or an upload.
 
         This applies to a rank outside any collective once its Session has closed or other ranks have finished. Neither
@@ -397,7 +398,7 @@ class HangDetector:
         limits = (observed.limit, self.limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
         return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))
 
-    def _suspend(self, live_ranks: Sequence[ObservedRank], now: float) -> list[Suspected | Suspended]:
+    def _track_suspension(self, live_ranks: Sequence[ObservedRank], now: float) -> list[Suspected | Suspended]:
         """Report a suspension once all ranks are stopped, and its end once any of them runs again."""
         events: list[Suspected | Suspended] = []
         alive = [observed for observed in live_ranks if RowFlag.ALIVE in observed.row.flags]

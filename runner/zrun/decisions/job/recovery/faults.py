@@ -228,11 +228,11 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     elif event.provable or event.timed_out:
         fail_attempt(context)
     elif event.on_purpose:
-        _wait_in_full(context, incident, event, "it appears to wait on purpose")
+        _start_busy_timer(context, incident, event, "it appears to wait on purpose")
     elif event.busy:
-        _wait_in_full(context, incident, event, "it appears to be working")
+        _start_busy_timer(context, incident, event, "it appears to be working")
     elif is_adaptive(job) and stalled_here_before(job, event):
-        _wait_in_full(context, incident, event, "it has stalled here before")
+        _start_busy_timer(context, incident, event, "it has stalled here before")
     else:
         if PATIENCE not in job.timers:
             paused_patience_s = incident.patience_left_s
@@ -259,7 +259,7 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
     )
 
 
-def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
+def _start_busy_timer(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
     """Replace the PATIENCE timer with the longer BUSY timer, which is left as it is if it runs already."""
     timers = context.job.timers
     if PATIENCE in timers and not is_adaptive(context.job):

@@ -135,10 +135,10 @@ def forbids_restarts(job: Job) -> bool:
         return False
     # A script that takes no steps and appends to data files would append the same data again.
     would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
-    return job.spec.observe or would_repeat or _has_no_restarts(job)
+    return job.spec.observe or would_repeat or _is_max_restarts_zero(job)
 
 
-def _has_no_restarts(job: Job) -> bool:
+def _is_max_restarts_zero(job: Job) -> bool:
     """Return whether `max_restarts` is 0. Before V3, that still allowed the restarts that have no limited budget."""
     return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
 
@@ -200,7 +200,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     # If all nodes are shutting down, the next two rules must not fail the job. A restart that finds no node ends it as
     # PREEMPTED instead (job/start.py).
     all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
-    if _has_no_restarts(job) and not all_leave:
+    if _is_max_restarts_zero(job) and not all_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
