@@ -197,7 +197,16 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
-    """Run the launch as a job, unless CommandPart finds that an earlier run has finished it. Return the exit code."""
+    """Run the launch as a job, and return the exit code.
+
+    Suppose that a shell script launches two trainings, is preempted in the second, and is given again. Each launch's
+    CommandPart finds the run that it had last time:
+
+    1. For the first training, `pass_over` returns True, because that run has succeeded. Only the first node
+       (`is_first`) asks here. The others learn the answer inside `start`.
+    2. For the second, `command` gives `start` the means to choose the preempted run, which becomes `part.folder`.
+    3. `finish` records a successful launch's files, so that it can be passed over next time.
+    """
     # `node` is None in a job with a single node.
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
@@ -211,11 +220,10 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
 
     part.finish(code)
-    # Whether the program has chosen its exit status itself.
-    is_own_status = part.folder is not None and own_status(read_verdict(part.folder))
+    has_program_chosen_code = part.folder is not None and own_status(read_verdict(part.folder))
     # A job that has only held further launches is no run of its own, and `finish_host` removes it.
     code = in_front.finish_host(part.folder, code) if node is None else code
-    if is_own_status:  # it may equal one of zrun's exit codes, which would end the command
+    if has_program_chosen_code:  # bypass `main`, which could take the code for a stop and end the command
         raise SystemExit(code)
     return code
 

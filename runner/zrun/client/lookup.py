@@ -122,12 +122,14 @@ class Target:
         # A job that was made from a command line, and not from a job file, is resumed by repeating that line.
         if spec["torchrun"]:
             nodes = spec["nodes_max"]
-            resumes_unasked = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
-            point = verdict["resume_point"]
-            if resumes_unasked and point is not None and point["source"] == ResumeKind.START:
-                return f"{same_command(nodes)}; the job will {point['text']}"
+            resumes_without_flag = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
+            resume_point = verdict["resume_point"]
+            if resumes_without_flag and resume_point is not None and resume_point["source"] == ResumeKind.START:
+                return f"{same_command(nodes)}; the job will {resume_point['text']}"
             return (
-                repeat_command(None, nodes) if resumes_unasked else f"to resume it, {repeat_command(self.job, nodes)}"
+                repeat_command(None, nodes)
+                if resumes_without_flag
+                else f"to resume it, {repeat_command(self.job, nodes)}"
             )
         # Without a `submission`, the batch script is the user's own.
         if standing is not None and standing.record["submission"] is None:
@@ -154,7 +156,15 @@ class Target:
         return decode_status(self.status_json())
 
     def status_json(self) -> dict[str, Any]:
-        """Return the status as it was written, for `--json` and the Python client."""
+        """Return the status as it was written, for `--json` and the Python client.
+
+        For a run in a Slurm job, `standing.apply` overrides the stored status. For example:
+
+            verdict.json   Slurm job                       result
+            PREEMPTED      back in the queue               PENDING and `live`, because Slurm *holds* the run
+            RUNNING        running, but cannot be reached  the same, with the `condition` UNKNOWN (Phase.ACTIVE)
+            none           cancelled in the queue          STOPPED
+        """
         if self.coordinator or slurm_record.read(self.folder) is None:
             return self._status_without_slurm()
 
@@ -170,7 +180,6 @@ class Target:
             return status
         stored = self._stored_status()  # the run may have moved on while Slurm was asked
         status = standing.apply(stored)
-        # The Slurm job is over, and its end has changed the state, as a cancellation in the queue does.
         if not standing.is_held and status["state"] != stored["state"]:
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:

@@ -273,24 +273,33 @@ class Coordinator:
         self._server = listener.server(self.gateway)
 
     async def serve(self, routers: RouterFactories) -> int:
-        """Serve until stopped, flush the run files, and return the exit code."""
+        """Serve until stopped, flush the run files, and return the exit code.
+
+        1. `run_cluster` starts the journal's writer and the periodic checks, and submits or resumes an embedded job.
+        2. The server starts, and the gateway serves agents at once. The full API is *mounted* behind the gateway: now
+           in a standalone coordinator, and at the first request for it in an embedded one.
+        3. `_announce` writes the address to coordinator.json.
+        4. `_stop` sets the exit code and tells the server to exit, which ends `await serving`.
+        """
         gateway = self.gateway
         server = self._server
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
 
-        embedded = RunFolder(self.home) if self.config.embedded else None
+        embedded_run = RunFolder(self.home) if self.config.embedded else None
         async with (
-            run_cluster(self.cluster, self.journal, embedded, lambda why: self._lead_lost(server, why)),
-            run_notifier(self.cluster, embedded=embedded is not None),
+            run_cluster(self.cluster, self.journal, embedded_run, lambda why: self._lead_lost(server, why)),
+            run_notifier(self.cluster, embedded=embedded_run is not None),
         ):
             for job in self.cluster.jobs:
                 self.changes.touch(job)
 
-            chores = [self._announce, self._close_when_over, self._restore_files] if embedded else [self._announce]
-            tasks = [asyncio.create_task(chore(server, gateway)) for chore in chores]
+            background_work = (
+                [self._announce, self._close_when_over, self._restore_files] if embedded_run else [self._announce]
+            )
+            tasks = [asyncio.create_task(work(server, gateway)) for work in background_work]
             serving = asyncio.create_task(server.serve_until_stopped())
-            if embedded:
+            if embedded_run:
                 tasks.append(asyncio.create_task(self._mount_api_when_wanted(gateway, routers)))
             else:
                 await self._mount_api(gateway, routers)

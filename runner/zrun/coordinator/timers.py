@@ -171,7 +171,6 @@ class Sweep:
         for job in list(cluster.jobs.values()):
             job.run_files.retry_failed_writes()
             job.series.save(cluster.clock.now(), over=job.state.over)
-        # Write those verdict.json files that are due.
         cluster.write_queue.verdicts(cluster.jobs.values())
 
     def _watch_jobs(self) -> None:
@@ -204,7 +203,11 @@ class Sweep:
                 cluster.emit(job.id, TimerFired())
 
     def _review_leases(self, quiet: set[str]) -> None:
-        """Extend the leases of quiet nodes that may still train, and declare silent those that are proved dead."""
+        """Correct the marks in this module's docstring by what a job's other nodes report.
+
+        `review_leases` itself journals an extension for each quiet node that may still train. It returns the nodes that
+        are proved to be down, which are declared silent here, without waiting for their leases to expire.
+        """
         for job in list(self.cluster.live.values()):
             with self._lease_errors.job(job.id):
                 for node_entry in review_leases(self.cluster, job, quiet):
@@ -259,26 +262,27 @@ class Sweep:
             cluster.book.forget(node_entry.node)
 
     def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence: float) -> Silence:
-        """Classify a node's expired lease by whether other nodes of its attempt are still reporting.
+        """Classify a node's expired lease by the latest contact with any other node of its attempt.
 
-        If they are, the node is LOST. If all have fallen silent TOGETHER, they may still be training. UNCLEAR leaves
-        the question to a later sweep.
+        recent               LOST: only this node is missing
+        a whole lease ago    TOGETHER: all have lost the coordinator, and may still be training
+        in between           UNCLEAR: a later sweep asks again
         """
         current = job.state.current
         assigned = current.nodes if current is not None else ()
         if node_entry.node not in assigned or len(assigned) == 1:
             return Silence.LOST
 
-        others = [
+        peers = [
             self.cluster.table.nodes[node]
             for node in assigned
             if node not in {node_entry.node, *job.journaled.silent} and node in self.cluster.table.nodes
         ]
         # Add to each node's silence how long it had gone without an acknowledgement when it last reported.
-        quiet_times_s = [silence - other.heard + (other.report.quiet_s if other.report else 0.0) for other in others]
+        contact_ages_s = [silence - peer.heard + (peer.report.quiet_s if peer.report else 0.0) for peer in peers]
         lease_s = job.spec.restart.lease_s
-        meaning = classify_silence(quiet_times_s, lease_s)
-        stalled_peer = any(silence - other.renewed < lease_s for other in others)  # reachable, so it will report again
+        meaning = classify_silence(contact_ages_s, lease_s)
+        stalled_peer = any(silence - peer.renewed < lease_s for peer in peers)  # reachable, so it will report again
         return Silence.UNCLEAR if meaning is Silence.TOGETHER and stalled_peer else meaning
 
     def _allocate(self, silence: float) -> None:

@@ -149,16 +149,20 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         spawned=True,
     )
 
-    for earlier, _ in _current:
-        earlier.forget()
-        worker.part(GroupTimeouts).adopt(earlier.part(GroupTimeouts))
+    for previous_context, _ in _current:
+        previous_context.forget()
+        worker.part(GroupTimeouts).adopt(previous_context.part(GroupTimeouts))
     os.register_at_fork(after_in_child=worker.forget)
     _current[:] = [(worker, start)]
     return worker
 
 
 def last_step_of_attempt(start: WorkerStart) -> int | None:
-    """Return `start.trained_until` as it is now. The script may have run other groups since."""
+    """Return the last step that this attempt has trained so far, or None if it has not trained.
+
+    `start.trained_until` may be outdated. If a process trains to step 100 in one group and then joins a second, that
+    field is still None, and only the ledger has the 100.
+    """
     if start.handover is None:  # saves are not tracked
         return start.trained_until
     ((worker, _),) = _current

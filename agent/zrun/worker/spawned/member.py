@@ -77,8 +77,9 @@ class Membership:
         """Find this process's WorkerStart, if it may become a rank, and set it up unless that has been done."""
         if self._script is not None:
             return
+        # The script has called a launcher such as torchrun, so zrun will not restart it. Its children stay helpers.
         if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
-            self._start = None  # from its first launch on, a command is not restarted
+            self._start = None
             return
         # A worker has been set up already, when it started.
         if self._start is None and (start := child.own_start()) is not None:
@@ -132,6 +133,13 @@ class Membership:
         script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
 
     def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
+        """Make this process rank `number` of `size`.
+
+        1. `admission.announce` creates a heartbeat block, and tells the agent of the new rank.
+        2. The agent has the shim watch the process, and create the channels for its output.
+        3. `admission.wait` returns True once that is done. Otherwise the output stays where it has gone so far.
+        4. The process installs a rank's hooks, and starts its monitoring.
+        """
         env.drop(env.INVITATION)  # the children of a rank only work for it
         streams = start.spools
         if self._rank is None:
@@ -147,7 +155,6 @@ class Membership:
         # is in no later stack turns that prediction off.
         rank.script_caller = Membership.join.__code__
         self._rank = rank
-        # `announce` asks the agent to watch this process, and returns the path of its new heartbeat block.
         rank.heartbeat = HeartbeatWriter(admission.announce(rank, self.pid, number, size, _rendezvous()))
         rank.enter_phase(Phase.SETUP)
 

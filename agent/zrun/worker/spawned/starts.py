@@ -40,8 +40,15 @@ _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 """Their processes serve a pool, a manager, a loader or a save."""
 _ENTRY: Final = str(Path(__file__).with_name("entry.py"))
 _starting = threading.local()
-"""Describes the process that this thread is starting. `worker` is its WorkerStart, or None if it is no worker.
-`may_join` asks for the hooks that notice a process group, and `may_save` for those that follow a helper's saves."""
+"""Describes the process that this thread is starting. If that is not forked, entry.py acts on the attributes in it.
+
+    attribute   is set for                                   what entry.py does
+    worker      a worker, as its WorkerStart                 calls `child.set_up`
+    may_join    any process while the script is inviting     installs the hooks that notice a process group
+    may_save    any process but a worker, such as a pool's   installs the hooks that follow a child's saves
+
+torch's own helpers, such as a loader's processes, get none of the three.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +92,12 @@ class _Spawner:
     def _describe(self, process: Any) -> WorkerStart | None:
         """Return what a new worker needs, or None for a process that is not there to train."""
         rank = self._rank
-        by_torch = joining.is_from_torch_spawn(process)
-        if rank.child or script_children.has_group_or_session(rank) or not (by_torch or self._may_train(process)):
+        is_from_mp_spawn = joining.is_from_torch_spawn(process)
+        if (
+            rank.child
+            or script_children.has_group_or_session(rank)
+            or not (is_from_mp_spawn or self._may_train(process))
+        ):
             return None
 
         tracker = _tracker()
@@ -99,12 +110,12 @@ class _Spawner:
                 with tracker.paused():
                     self._trained_until = tracker.resumption.last_step_of_attempt()
 
-        runs_user_code = by_torch or own_modules.is_user_module(joining.module_of(process))
+        runs_user_code = is_from_mp_spawn or own_modules.is_user_module(joining.module_of(process))
         return replace(
             self._common_start(),
             # Unique across the job: with two ranks, rank 0's workers are 0, 2, 4 and rank 1's are 1, 3, 5.
             rank=len(script_children.workers) * rank.world_size + rank.rank,
-            variables=launcher_variables.as_under_python() if by_torch and rank.world_size == 1 else {},
+            variables=launcher_variables.as_under_python() if is_from_mp_spawn and rank.world_size == 1 else {},
             # If the script runs in several ranks of this node, all but the first may be duplicating a training.
             is_copy=own_group.is_further_rank() and runs_user_code,
         )
@@ -137,7 +148,11 @@ class _Spawner:
         return "torch" in sys.modules and not is_helper and not self._trains_alone()
 
     def _trains_alone(self) -> bool:
-        """Whether the script has taken steps other than as rank 0 of a group with its children, or this is a fork."""
+        """Whether the script does the training itself, so that its children can only be helpers.
+
+        That shows in its steps, unless it took them as rank 0 of a group with its children (`has_own_peers`). A fork of
+        the script has no heartbeat, and its children count as helpers too.
+        """
         rank = self._rank
         return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
 

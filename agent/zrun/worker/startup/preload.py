@@ -84,11 +84,11 @@ class Preload:
         self._added_finders: list[tuple[int, Any]] = []
         """The finders that the imports added to sys.meta_path, with their positions."""
         self._variables: Variables = {}
-        """What the imports changed in the environment."""
+        """What the imports changed in the environment. `exec_module` sets it again, at the script's import."""
         self._late_variables: Variables = {}
-        """What the imports of torch's submodules changed. Most happen on first use, long after the script's."""
+        """The same for torch's submodules. torch imports most of them only on first use, so these are set later."""
         self._read: set[str] = set()
-        """The variables that the imports read."""
+        """The names of the environment variables that the imports read."""
         self._verify: Callable[[], None] = lambda: None
 
     def load(
@@ -106,30 +106,30 @@ class Preload:
         initial_finders = [*sys.meta_path]
 
         diverged = False
-        for recorded in record.imports:
-            package = recorded.module.partition(".")[0]
-            if recorded.module in sys.modules:
+        for in_rank in record.imports:
+            package = in_rank.module.partition(".")[0]
+            if in_rank.module in sys.modules:
                 continue
             if must_stop():
                 break
 
             # `process` is a digest of sys.path, the directory and the like. `own` lists the user's loaded modules.
-            current = state.before(recorded.module)
-            if current.process != recorded.process or (package == "torch" and recorded.module in left_out):
+            in_standby = state.before(in_rank.module)
+            if in_standby.process != in_rank.process or (package == "torch" and in_rank.module in left_out):
                 break
-            if not same_rank and current.variables != recorded.variables:
+            if not same_rank and in_standby.variables != in_rank.variables:
                 break
 
-            is_repeatable = package in _SELF_CONTAINED or (same_rank and not recorded.own)
+            is_repeatable = package in _SELF_CONTAINED or (same_rank and not in_rank.own)
             skipped = package in left_out or not is_repeatable
             # The standby has loaded another module under the name of one of the user's.
-            shadowed = any(name in sys.modules for name in recorded.own)
-            diverged = diverged or skipped or shadowed or current.packages != recorded.packages
+            shadowed = any(name in sys.modules for name in in_rank.own)
+            diverged = diverged or skipped or shadowed or in_standby.packages != in_rank.packages
             if not diverged or (package == "torch" and "torch" in sys.modules):
-                self._first = self._first or recorded
+                self._first = self._first or in_rank
                 # Undo the changes to the environment so far, and apply those that the rank had at this import.
-                _set_variables({name: initial_env.get(name) for name in current.variables} | recorded.variables)
-                self._import(recorded.module, recorded.own)
+                _set_variables({name: initial_env.get(name) for name in in_standby.variables} | in_rank.variables)
+                self._import(in_rank.module, in_rank.own)
 
         if "torch" in sys.modules:
             for name in record.zrun_modules:
@@ -156,6 +156,7 @@ class Preload:
         after = env.snapshot()
         variables = self._late_variables if name.startswith("torch.") else self._variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
+        # A random generator has changed its state. One that the import has only created does not count.
         drew_numbers = not generators_before.items() <= seeds.generator_states().items()
         if threading.active_count() > threads_before or drew_numbers or self._lookups.refused or _is_gpu_open():
             package = name.partition(".")[0]
@@ -163,7 +164,15 @@ class Preload:
             raise NotPreloadableError(name if package == "torch" else package)
 
     def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
-        """Call last before the script starts. Returns False if nothing was preloaded."""
+        """Hide the preloaded modules, as the last thing before the script starts. Return False if there are none.
+
+        It leaves three functions to be called later. The rank polls the last two, and passes `at_boundary` when a step
+        or a phase has just ended.
+
+            verify               at the script's first import of a hidden module   starts over if the state differs
+            set_late_variables   at the next boundary                              sets those that the script has not
+            compare_variables    once, at the second step that it sees             warns of variables set differently
+        """
         if (first := self._first) is None:
             return False
 
@@ -185,7 +194,6 @@ class Preload:
                 )
                 start_over()
 
-        # The rank polls the next two functions. `at_boundary` means that a step or phase has just ended.
         def compare_variables(at_boundary: bool) -> None:
             if at_boundary and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
                 seen_steps.add(step)

@@ -351,10 +351,13 @@ class Viewer:
         """Send the request for a signal, and print `message` with what will happen in the place of its `{}`.
 
         A signal is announced once, although it may come twice, or reach a launch below this job too.
+
+        A `request` such as `("preempt", {})` is sent at once, because asking Slurm or reading the run directory may be
+        slow. If Slurm then says when it will kill the job, the request is sent again with that time.
         """
         is_repeated = request == self._last_request
         self._pending_request = self._last_request = request
-        self._send_request()  # first, because Slurm or a stalled run directory may delay the rest
+        self._send_request()
 
         action, body = request
         if not self._interrupts and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
@@ -504,12 +507,15 @@ class Viewer:
     def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once.
 
-        A recovery is shown like this:
+        Suppose that rank 1 crashes. The incident's headline is the CAUSE, and successive polls bring:
 
-            the restart or the source line is still uncertain   nothing, for up to SLOW_STAGE_S
-            the cause is known                                  RECOVERING, with the cause
-            the ranks are ended, and started again              nothing, unless a stage lasts for SLOW_STAGE_S
-            the job trains again                                RUNNING, with where it has resumed
+            state        reason                                       what is printed
+            RECOVERING   CAUSE, but a restart is not certain yet      nothing, for up to SLOW_STAGE_S
+            RECOVERING   CAUSE; waiting for the workers on a to exit  RECOVERING: CAUSE; the rest is held
+            STARTING     any                                          nothing; this stage is held instead
+            RUNNING      attempt 2 resumed at step 40                 all of it; the held stage is dropped
+
+        A held stage is printed after all if it lasts for SLOW_STAGE_S.
         """
         state = status["state"]
         reason = status["reason"]
@@ -527,18 +533,17 @@ class Viewer:
                 return  # the pause was never announced
 
             cause = incident["headline"]
-            stage_text = without_cause(reason, cause)
-            # `stage_text` is the reason without the cause, such as "waiting for the workers".
-            is_waiting = _WAITING in stage_text
+            rest_of_reason = without_cause(reason, cause)
+            awaits_exits = _WAITING in rest_of_reason
             if cause and cause in reason and self._is_new_cause(incident):
-                self._print_state(state, cause if is_waiting else reason, age_s=now - began)
-                self._held_stage = _Stage(began, state, stage_text) if is_waiting else None
-            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == stage_text:
-                self._print_state(state, stage_text)  # what the job waits for is news, however short the delay
-            elif is_waiting or state == previous_state == JobState.RECOVERING or _starts_again(status):
-                self._held_stage = _Stage(now, state, stage_text) if stage_text else None
-            elif stage_text or state != previous_state:
-                self._print_state(state, stage_text)
+                self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
+                self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
+            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest_of_reason:
+                self._print_state(state, rest_of_reason)  # what the job waits for is news, however short the delay
+            elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
+                self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
+            elif rest_of_reason or state != previous_state:
+                self._print_state(state, rest_of_reason)
 
         if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
             self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
@@ -551,15 +556,19 @@ class Viewer:
         self._print_message(line, console.STATE_STYLE.get(state))
 
     def _is_new_cause(self, incident: IncidentSummary) -> bool:
-        """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
+        """Return whether the incident's cause is yet to be shown, and note it as shown.
+
+        A cause has one key for each failed rank, and is new only if none of them is known. So a ValueError of rank 1 is
+        not printed again when the incident grows to ranks 1 and 3.
+        """
         identity: tuple[Any, ...] = (incident["id"], incident["attempt"])
         if incident["paths"]:
             identity += ("paths",)
-        elif incident["class"] != FaultClass.HANG:  # a hang's stacks come late
+        elif incident["class"] != FaultClass.HANG:  # a hang gets its `where` late, which must not make it new
             identity += (incident["exception"], incident["signal"], incident["where"])
-        causes = {(*identity, rank) for rank in incident["ranks"]} or {(*identity, incident["node"])}
-        is_new = self._shown_causes.isdisjoint(causes)
-        self._shown_causes |= causes
+        keys = {(*identity, rank) for rank in incident["ranks"]} or {(*identity, incident["node"])}
+        is_new = self._shown_causes.isdisjoint(keys)
+        self._shown_causes |= keys
         return is_new
 
     def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:

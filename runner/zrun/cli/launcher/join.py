@@ -133,6 +133,7 @@ def _is_name_in_use(job: _Job, node: str) -> bool:
     """Whether another machine has this host name. Cloned machines all have that of the first."""
     with suppress(ZrunError), Client(job.address, job.token) as client:
         known = client.call("GET", "/api/nodes")["nodes"]
+        # The first node has "0-" before its host name. A node that is "away" is not connected.
         return any(other["node"] in (node, f"0-{node}") and other["state"] != "away" for other in known)
     return False
 
@@ -140,7 +141,17 @@ def _is_name_in_use(job: _Job, node: str) -> bool:
 def _serve(
     job: _Job, spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None
 ) -> int | _Job:
-    """Run this node's agent. Return the exit code, or the job that has taken this one's place."""
+    """Run this node's agent. Return the exit code, or the job that has taken this one's place.
+
+    This process and the agent talk through a private folder. A NodeCommand writes this node's settings there, and the
+    agent leaves the job's exit code there, if it learns it. Once the agent has exited, the first case applies:
+
+        Ctrl-C came, and the job has not succeeded   INTERRUPTED
+        the agent has left the job's exit code       that code, but OWN_FAILURE for a success with lost output
+        SIGTERM came                                 PREEMPTED
+        the agent gave up, and a job is live again   that job, which the caller joins
+        otherwise                                    raises UnreachableError
+    """
 
     def find_live_job() -> _Job | None:
         with suppress(ZrunError):
@@ -155,16 +166,15 @@ def _serve(
     if not spec.joins_tasks:
         console.say(f"zrun: {job.id}: joining as node {ranks.node}")
 
-    passed = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
+    stop_signals = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
     with (
-        tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private,
-        SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *passed}) as signals,
+        tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private_folder,
+        SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *stop_signals}) as signals,
         open_log(node_dir / "agent.log") as log,
     ):
-        # Through these files, the agent gets this node's settings, and reports the job's exit code.
-        command = NodeCommand(Path(private))
+        command = NodeCommand(Path(private_folder))
         # The coordinator's address is published twice: for the agent, and for commands such as `zrun status`.
-        folders = (RunFolder(Path(private)), folder)
+        folders = (RunFolder(Path(private_folder)), folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
         command.write(spec, folder.root, patience_s)
         job.publish(*folders)
@@ -172,39 +182,38 @@ def _serve(
         if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
             registry.register(job.id, spec.name, folder.root)
 
-        variables = {env.NODE_COMMAND: private}
+        variables = {env.NODE_COMMAND: private_folder}
         if not folder.spec_json.exists():
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
         display = Display(lines, Passthrough(layout) if layout is not None else None)
-        agent = _start_agent(spec, ranks.node, private, variables, log)
+        agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
-        received = _follow(
-            agent, command, job, folders, display, signals, passed=passed, find_live_job=find_live_job, task=task
+        received_signals = _follow(
+            agent, command, job, folders, display, signals, passed=stop_signals, find_live_job=find_live_job, task=task
         )
-        code = command.read_exit_code()
+        job_code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
-        # `code` is None if the agent has left without learning how the job ended.
-        node_code = Exit.PREEMPTED if code is None and signal.SIGTERM in received else code
+        node_code = Exit.PREEMPTED if job_code is None and signal.SIGTERM in received_signals else job_code
         signals.protect_exit_code(node_code)
 
     if node_code is not None:
         state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
         _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(node_code)}")
-    if signal.SIGINT in received and code != Exit.DONE:
+    if signal.SIGINT in received_signals and job_code != Exit.DONE:
         return Exit.INTERRUPTED
-    if code is not None:
+    if job_code is not None:
         if not spec.joins_tasks:
-            console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
-        return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
+            console.say(f"zrun: {job.id} ended with exit code {job_code}; the first node has the details")
+        return job_code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
 
     # A task of srun cannot be started again by itself.
     hint = "the first node has the details" if slurm_job.step() else "run the command again to rejoin"
-    if signal.SIGTERM in received:
+    if signal.SIGTERM in received_signals:
         console.say(f"zrun: SIGTERM: this node has left {job.id}; {hint}")
         return Exit.PREEMPTED
     if agent.returncode in (Exit.DONE, Exit.UNREACHABLE) and (successor := find_live_job()):

@@ -230,7 +230,16 @@ class Cluster(ClusterState):
             self.emit(job.id, ProgressVerified(attempt.number, step))
 
     def _node_to_inspect(self, name: str, node_entry: NodeEntry) -> NodeEntry | None:
-        """Pick a node whose rows may show that the attempt started, its progress, or why a rank failed."""
+        """Return the node whose report may give job `name` a new event, or None if there is no need to look.
+
+        `node_entry` has just sent a heartbeat. For attempt 2, the job's `journaled` shows which event is missing:
+
+            a failure, and `rolled` is not 2   a roll call, which may explain the failure   the failed node
+            `started` is not 2                 the attempt's first step                     `node_entry`
+            `verified_at` is long ago          its progress                                 `node_entry`
+
+        A roll call compares the collectives that the ranks have reached, so newer heartbeats may change its result.
+        """
         job = self.live.get(name)
         if job is None or job.state.current is None:
             return None
@@ -238,15 +247,12 @@ class Cluster(ClusterState):
         journaled = job.journaled
         now = self.clock.now()
 
-        # After a failure, newer heartbeats may show that the ranks had reached different collectives. Look at the
-        # failed node again until that comparison, the roll call, is journaled for this attempt.
         if journaled.rolled != attempt.number:
             for node, attempt_number in journaled.failures:
                 # Skip nodes lost since: processing their last report again would bring them back.
                 if attempt_number == attempt.number and node in journaled.heard:
                     return self.table.nodes.get(node)
 
-        # Look until the attempt's first step is journaled, and from then on at intervals, for its progress.
         is_due = journaled.started != attempt.number or now - journaled.verified_at >= VERIFY_EVERY_S
         if is_due and journaled.may_scan_rows(len(attempt.assignments), now):
             return node_entry

@@ -98,6 +98,9 @@ class PostgresStore(Store):
 
     `_own` is the row that it publishes as the leader. `_seen` is the row that it has last read as a follower, and
     `_seen_since` is when that row changed. A failed write drops the connection, and the next one connects again.
+
+    The base class has the journal's SQL, and runs it inside the overrides `_reading` and `_writing`. The journal calls
+    `beat` each second in which it has nothing to commit, and repeats a write that raises one of `errors`.
     """
 
     shared = True
@@ -121,7 +124,15 @@ class PostgresStore(Store):
         self._seen_since = 0.0
 
     def try_to_lead(self) -> bool:
-        """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format."""
+        """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format.
+
+        What it takes depends on the row:
+
+            it names nobody, or us              the lock
+            a directly connected leader         the lock, which the server releases when that leader dies
+            a leader behind a pooler            waiting for its heartbeat to stop, since it holds no lock
+            a leader whose heartbeat stopped    the lock, after ending the connection that may still hold it
+        """
         with contextlib.ExitStack() as cleanup:
             connection, pid = self._connect(cleanup)
             leader = _read(connection)
@@ -129,7 +140,6 @@ class PostgresStore(Store):
             if expired:
                 connection.execute(_TERMINATE_HOLDER, {"pid": leader.pid})
             elif not leader.pid and leader.who not in {"", self._own.who}:
-                # A leader behind a pooler holds no lock, so only its heartbeat can show that it has gone.
                 return False
             if not _try_lock(connection, pid):
                 return False

@@ -122,12 +122,17 @@ class NodeOrders:
 class OrderBook:
     """Holds the newest order of every node, and knows when to repeat it or to acknowledge a report.
 
-    Each change advances the node's `serial`, and the agent reports the serial that it has applied. Until that has
-    caught up, the node is `unconfirmed` and its order is sent again. An acknowledgement renews the agent's lease, and
-    every order counts as one.
+    The agent *confirms* orders:
 
-    The usual sequence is `give` when a job's machine decides, `send`, and `on_report` when the agent answers. The
-    periodic checks ask `due` for orders to repeat, and `overdue` for acknowledgements to send.
+    1. A job's machine decides. `give` advances the node's `serial`, say to 5, and the node is `unconfirmed`.
+    2. `send` sends order 5. Every REPEAT_S, `due` names the node to the periodic checks, which send it again.
+    3. The agent reports that it has `obeyed` 5, and `on_report` takes the node out of `unconfirmed`.
+
+    The coordinator *acknowledges* reports, which renews the agent's lease. Every order counts as an acknowledgement.
+
+    1. After each one, `acked` sets the time of the next: 3 s later for a lease of 30 s.
+    2. At each report, `owes_ack` says whether that time has come.
+    3. If it will come before the next report, the node is noted in `owed`. `overdue` then names it at that time.
     """
 
     def __init__(self, keys: PeerKeys | None = None) -> None:

@@ -433,33 +433,38 @@ def _started(
 ) -> AttemptStarted | None:
     """Return the event of the attempt's start, or None if it is too early for that.
 
-    An attempt has started once all its ranks make steps. A script that shows no steps counts as started after ALIVE_S,
-    and gets a second event if steps do follow.
-
     Two flags of a row matter. STEPPING says that the rank has completed a step. STOPS_AT_STEP says that zrun can save
     and stop its training, so steps are to be expected, and a report of where it has resumed.
+
+        the ranks                                      the event's `first_step`
+        all step, and have resumed from step 40        41
+        all step, and no node has reported a resume    1; but with STOPS_AT_STEP, wait for that report
+        not all step, but some have one of the flags   no event yet
+        none has either flag                           0 without a resume, once they have run for ALIVE_S
+
+    An event with 0 advances only `summary.alive`, and not `summary.started`. So a second one follows if steps do come.
     """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resume_report = next((report for report in reports if report.resumed_step is not None), None)
-    stepping = all(RowFlag.STEPPING in row.flags for row in ranks)
+    all_stepping = all(RowFlag.STEPPING in row.flags for row in ranks)
     if (
         resume_report is not None
         and resume_report.resumed_step
         and all(report.doing is Doing.FINISHED for report in reports)
     ):
-        stepping = True  # it has resumed a training that was already over, so no step will come
+        all_stepping = True  # it has resumed a training that was already over, so no step will come
 
     # The start without steps has been journaled already.
-    if not stepping and summary.alive == assignment.attempt:
+    if not all_stepping and summary.alive == assignment.attempt:
         return None
-    if stepping and resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
-        return None  # heartbeats were read after rank events; the resume step arrives with the next report
+    if all_stepping and resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
+        return None  # the rows are newer than the rest of a report, so the next one has the resumed step
 
-    if not stepping:
-        has_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
+    if not all_stepping:
+        expects_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
         has_booted = all(row.phase is not Phase.BOOT for row in ranks)
         is_alive = has_booted and all(report.doing is Doing.RUNNING for report in reports)
-        if has_steps or not is_alive:
+        if expects_steps or not is_alive:
             summary.running_since.pop(assignment.attempt, None)
             return None
         if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
@@ -468,14 +473,13 @@ def _started(
         if since_restore_s is not None and since_restore_s < ALIVE_S:
             return None  # a step is likely to follow, and the checks of the resume come with it
 
-    restore_s, first_step_s = _start_timings(job, table, assignment, now) if stepping else (None, None)
+    restore_s, first_step_s = _start_timings(job, table, assignment, now) if all_stepping else (None, None)
     checks = [report.resume_verified for report in reports if report.resume_verified is not None]
     return AttemptStarted(
         restore_s=restore_s,
         first_step_s=first_step_s,
         attempt=assignment.attempt,
-        # The step after the resumed one. Without a resume it is 1, or 0 for "alive, but without steps".
-        first_step=(resume_report.resumed_step or 0) + 1 if resume_report else int(stepping),
+        first_step=(resume_report.resumed_step or 0) + 1 if resume_report else int(all_stepping),
         resumed_step=resume_report.resumed_step if resume_report else None,
         resumed_from=resume_report.resumed_from if resume_report else None,
         resumed_tier=resume_report.resumed_tier if resume_report else "",
@@ -492,7 +496,7 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
     for node_entry in (table.nodes[node] for node in assignment.nodes):
         if node_entry.report is None or (report := node_entry.job(job)) is None or report.restored_at is None:
             return None, None
-        # Each difference is taken on one clock, so the clocks need not agree.
+        # Add the time from the restore to the report, on the node's clock, and the report's age, on ours.
         ages.append(node_entry.report.at - report.restored_at + now - node_entry.came)
         if report.restore_s is not None:
             restores.append(report.restore_s)

@@ -346,7 +346,15 @@ def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:
 
 
 def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> int:
-    """Start the job with a coordinator of its own, follow it, and return its exit code."""
+    """Start the job with a coordinator of its own, follow it, and return its exit code.
+
+    1. `prepare_run` lets `origin` choose a new run or an earlier one, and writes the job into its directory. It starts
+       nothing, and returns None if that run has already succeeded.
+    2. The Viewer calls `run.start`, which starts the supervisor, and shows the job until it ends.
+    3. A rank of a new run may recognize an unfinished run's training. It then notes that run's id, and fails.
+       `hand_over` returns an origin that resumes that run, with which this function begins again.
+    4. Under Slurm, the exit code is adjusted, because PREEMPTED makes the batch script requeue the job.
+    """
     if problem := support.os_problem():
         raise UsageError(problem)
     if options.on == "slurm":
@@ -360,7 +368,6 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
     # With a fixed port, other nodes join by themselves. The watch stops the job if they do not come.
     join_watch = JoinWatch(run.spec, options.join_timeout_s) if backend.port else None
     code = _follow(run, origin, backend, join_watch, options)
-    # If a rank has found that this new run repeats an unfinished training, continue the older run instead.
     if code == Exit.FAILED and isinstance(origin, JobFile) and (successor := hand_over(origin, run.folder)):
         return launch_embedded(spec, successor, options)
 
