@@ -112,7 +112,7 @@ class _Spawner:
 
         runs_user_code = is_from_mp_spawn or own_modules.is_user_module(joining.module_of(process))
         return replace(
-            self._common_start(),
+            self._base_worker_start(),
             # Unique across the job: with two ranks, rank 0's workers are 0, 2, 4 and rank 1's are 1, 3, 5.
             rank=len(script_children.workers) * rank.world_size + rank.rank,
             variables=launcher_variables.as_under_python() if is_from_mp_spawn and rank.world_size == 1 else {},
@@ -120,7 +120,7 @@ class _Spawner:
             is_copy=own_group.is_further_rank() and runs_user_code,
         )
 
-    def _common_start(self) -> WorkerStart:
+    def _base_worker_start(self) -> WorkerStart:
         """Return what any new process needs, worker or not. Also tell the tracker that the script has children."""
         rank = self._rank
         tracker = _tracker()
@@ -170,7 +170,7 @@ class _Spawner:
             if not self._is_inviting:
                 invitation.unlink(missing_ok=True)
                 return
-            content = pickle.dumps(self._common_start())
+            content = pickle.dumps(self._base_worker_start())
             draft = invitation.with_suffix(f".{threading.get_native_id()}")
             tracker = _tracker()
             with tracker.paused() if tracker is not None else nullcontext():

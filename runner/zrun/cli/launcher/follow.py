@@ -73,9 +73,9 @@ QUIET_S: Final = 2.0
 SLOW_STAGE_S: Final = 5.0
 """A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
-_WAITING: Final = "waiting for the workers"
+_AWAITING_EXITS_TEXT: Final = "waiting for the workers"
 _RESUME: Final = re.compile(r"attempt (\d+) (?:resumed|began) at ")
-_ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
+_ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
 class _Stage(NamedTuple):
@@ -138,11 +138,11 @@ class Viewer:
     _interrupts: int = 0
     """How often Ctrl-C has been pressed."""
     _unreachable_since: float | None = None
-    _last_state: tuple[str, str] = ("", "")
+    _last_handled_stage: tuple[str, str] = ("", "")
     """The state and the reason that were last dealt with, whether printed or held back."""
     _held_stage: _Stage | None = None
     """The stage that is not shown yet."""
-    _doubt_since: float | None = None
+    _cause_incomplete_since: float | None = None
     """Since when the job has been RECOVERING from a fault that may as well end it, or whose line is not known yet."""
     _last_attempt: int | None = None
     _last_resume: int = 0
@@ -213,7 +213,7 @@ class Viewer:
         self._last_attempt = past["attempt"] if past["state"] else None
         self._last_resume = past["attempt"]
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
-            self._last_state = (past["state"], past["reason"])
+            self._last_handled_stage = (past["state"], past["reason"])
 
     def _skip_warnings_of_host(self) -> None:
         """Note as shown the command's warnings. A tool and its ranks import the same libraries, and get the same."""
@@ -467,15 +467,15 @@ class Viewer:
 
         is_joining = state == JobState.PENDING and now < self._quiet_until
         # Among the ranks' own streams, an ordinary first start is not announced. The end of a suspicion is.
-        is_first_start = self.streams is not None and state in _ROUTINE and status["attempt"] <= 1
-        _, last_reason = self._last_state
+        is_first_start = self.streams is not None and state in _ORDINARY_STATES and status["attempt"] <= 1
+        _, last_reason = self._last_handled_stage
         is_routine = is_first_start and not last_reason.startswith("suspected")
         incident = last_incident(status)
         if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
             pass  # nothing is being recovered, and the verdict follows
         elif state == JobState.STOPPING and self._is_stop_known(status):
             pass
-        elif state in _ROUTINE and reason.startswith("suspected: "):
+        elif state in _ORDINARY_STATES and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not is_joining and not is_routine:
             self._show_state(status, incident, now)
@@ -519,14 +519,14 @@ class Viewer:
         """
         state = status["state"]
         reason = status["reason"]
-        began = now if self._doubt_since is None else self._doubt_since
+        began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
         is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
-        self._doubt_since = began if is_incomplete else None
-        if self._doubt_since is not None and now - began < SLOW_STAGE_S:
+        self._cause_incomplete_since = began if is_incomplete else None
+        if self._cause_incomplete_since is not None and now - began < SLOW_STAGE_S:
             return
 
-        previous_state, previous_reason = self._last_state
-        self._last_state = (state, reason)
+        previous_state, previous_reason = self._last_handled_stage
+        self._last_handled_stage = (state, reason)
         if state != previous_state or reason != previous_reason:
             self._held_stage = None
             if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
@@ -534,7 +534,7 @@ class Viewer:
 
             cause = incident["headline"]
             rest_of_reason = without_cause(reason, cause)
-            awaits_exits = _WAITING in rest_of_reason
+            awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
                 self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
@@ -576,7 +576,7 @@ class Viewer:
         key = "suspected", incident["id"], incident["where"], incident["busy"], *incident["ranks"]
         if key not in self._shown_causes and is_notable(incident, status["now_s"]):
             self._shown_causes.add(key)
-            self._last_state = (status["state"], reason)
+            self._last_handled_stage = (status["state"], reason)
             self._print_message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
 
     def _show_missed_recoveries(self, status: StatusView) -> None:

@@ -79,7 +79,7 @@ class Cluster(ClusterState):
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         """Receives each agent's answer to a request for diagnostics. api/diagnostics.py sets it."""
         self.node_checks = NodeChecks(self)
-        self._reporters: dict[str, NodeEntry] = {}
+        self._heartbeat_sender_by_job: dict[str, NodeEntry] = {}
         """Job -> a node that has sent a heartbeat for it since the last `check_progress`."""
         self._progress_errors = JobErrorGuard(log, "progress check failed")
 
@@ -197,14 +197,14 @@ class Cluster(ClusterState):
         if not eligibility.is_clock_synced(node_entry, beat.at, self.wall()):
             self._check_health(node_entry, beat.at)
         for name in beat.jobs:
-            self._reporters[name] = node_entry
+            self._heartbeat_sender_by_job[name] = node_entry
         if self.book.owes_ack(link.node, now):
             self.acknowledge(link.node)
 
     def check_progress(self) -> None:
         """Process the heartbeats received since the last call, once per job."""
-        reporters = self._reporters
-        self._reporters = {}
+        reporters = self._heartbeat_sender_by_job
+        self._heartbeat_sender_by_job = {}
         for name, node_entry in reporters.items():
             with self._progress_errors.job(name):
                 source = self._node_to_inspect(name, node_entry)

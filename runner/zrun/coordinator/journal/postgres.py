@@ -10,8 +10,8 @@ The lock only speeds up a failover; the row alone decides who leads, so no conse
 freezes has its connection terminated by the follower. Its next commit then fails, and it becomes the follower.
 
 Three methods carry the election. A follower polls `try_to_lead`. Once it leads, each write goes through `_writing`,
-which checks the row and advances its heartbeat. `_leading` reconnects after a failed write. Throughout, a `pid` is that
-of the server's process for a connection, and 0 means that the connection goes through a pooler.
+which checks the row and advances its heartbeat. `_leader_connection` reconnects after a failed write. Throughout,
+a `pid` is that of the server's process for a connection, and 0 means that the connection goes through a pooler.
 """
 
 import contextlib
@@ -170,7 +170,7 @@ class PostgresStore(Store):
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[_TextConnection]:
-        connection = self._leading()
+        connection = self._leader_connection()
         yield _TextConnection(connection, streams=True)
         connection.rollback()
 
@@ -220,7 +220,7 @@ class PostgresStore(Store):
     @contextlib.contextmanager
     def _writing(self) -> Iterator[_TextConnection]:
         """A transaction that commits, with a heartbeat, only if this is the leader. Raises LeadLostError."""
-        connection = self._leading()
+        connection = self._leader_connection()
         try:
             _configure(connection, _TRANSACTION_SETTINGS, local=True)
             self._require_lead(_lock_row(connection))
@@ -241,7 +241,7 @@ class PostgresStore(Store):
         if leader.beat < self._own.beat:  # appending would leave a hole in the journal
             raise LeadLostError("the database has lost recent commits, so the journal must be replayed")
 
-    def _leading(self) -> sa.Connection:
+    def _leader_connection(self) -> sa.Connection:
         """Return the leader's connection, reconnecting unless another leader took over (LeadLostError)."""
         if self._connection is not None:
             return self._connection
