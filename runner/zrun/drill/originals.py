@@ -8,6 +8,14 @@ call that would change a file, and calls `Originals.before`. That method protect
 
 The *journal* (journal.py) is the list of these records. It *covers* a path if that path, or a folder around it, will
 already be put back as a whole.
+
+For example, a run rotates the user's file `last.pt`:
+
+    rename last.pt to old.pt   last.pt is recorded as KEPT, with a hard link to its file, and old.pt as NEW
+    write a new last.pt        nothing is needed: the name is covered, and the file is the run's own
+    append to old.pt           the name is covered, but the write would change the kept link too, so the file is copied
+
+That is why names are tracked by path, and contents by inode.
 """
 
 import errno
@@ -129,8 +137,8 @@ class Originals:
             # Recorded but not covered, so the run has made this folder. Now it may rename another folder over it.
             if change is Change.REPLACE and _loses_name(change, path, status):
                 self._record(path, Was.NEW)
-        # The file keeps its name. Remember that it is the user's, for `_protect_content`.
         elif change in (*_WRITES, Change.LINK):
+            # The file keeps its name. Remember that it is the user's, for `_protect_content`.
             self._original_paths.setdefault(_inode(status), path)
         elif _loses_name(change, path, status):
             place = below(self._store_for(path), path)
@@ -204,7 +212,7 @@ class Originals:
         if change is Change.EMPTY and status.st_size > _ALWAYS_COPIED_BYTES and self._swap_for_empty(path, status):
             return
 
-        if (name := self._original_paths.get(_inode(status))) is None:
+        if (original_path := self._original_paths.get(_inode(status))) is None:
             # The file's original path is unknown, so undo.py could not write the content back. Leave that file
             # untouched, and let the run write to a copy.
             temporary = path.with_name(copies.TEMPORARY)
@@ -213,9 +221,9 @@ class Originals:
             temporary.replace(path)
             return
 
-        content_copy = below(self.journal.originals / "in-place", name)
+        content_copy = below(self.journal.originals / "in-place", original_path)
         self._copy(path, content_copy)
-        self.journal.add(path=name, content=content_copy, inode=status.st_ino)
+        self.journal.add(path=original_path, content=content_copy, inode=status.st_ino)
         copies.sync(self.journal.path)
         self._copied.add(_inode(status))
 

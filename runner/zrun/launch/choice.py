@@ -8,8 +8,13 @@ of its training. Any other command continues, in order: the run that Slurm reque
 and its own last run if that is unfinished and unedited.
 A run that only resembles the command is named in a message, with the option that would continue it.
 
-Each `_choose_*` function handles one way of asking. The `_resume_*` and `_explain_*` functions build the result, for a
-run that continues and for a new one.
+Each way of asking has a function, and goes by its own comparison of the launch with a run:
+
+    --resume=JOB          `_choose_by_id`        none
+    job file, or --name   `_choose_by_name`      `run.relation`: is it the same training, perhaps with other settings?
+    any other command     `_choose_by_command`   `run.match`: how many arguments and variables differ?
+
+The `_resume_*` functions build the result for a run that continues, and the `_explain_*` ones for a new run.
 """
 
 from collections.abc import Sequence
@@ -185,7 +190,7 @@ class RunChoice:
         folder: The run to resume, or None to start a new one.
         message: Explains the choice to the user.
         done: The run is not to be started: it has succeeded, or a cluster has it, and it is only followed.
-        requeued: Slurm has killed every process of the previous launch.
+        requeued: Slurm has killed every process of the previous launch, by a requeue or by ending its job.
         unasked: The run continues only because the command is the same.
         earlier_attempts: How many attempts the run made before it had this directory.
         warning: Says how the launch differs from the run that it continues.
@@ -302,9 +307,9 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
     if request.fresh:
         return _NEW
 
-    with_key = [run for run in runs if request.once and run.once_key == request.once]
-    if with_key and not last_of_training(runs):  # the key says that this is the same launch
-        return _choose_on_cluster(request, with_key[0])
+    runs_with_once_key = [run for run in runs if request.once and run.once_key == request.once]
+    if runs_with_once_key and not last_of_training(runs):  # the key says that this is the same launch
+        return _choose_on_cluster(request, runs_with_once_key[0])
 
     newest = last_of_training(slurm_job_runs) or last_of_training(runs)
     if newest is None:
@@ -403,25 +408,25 @@ def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
 
 def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> RunChoice:
     """Choose for a command without `--name`, which is recognized by its words and variables."""
-    earlier = [(run, match) for run in task_runs if (match := run.match) is not None]
-    if requeued := _choose_requeued(request, earlier):
+    comparable_runs = [(run, match) for run in task_runs if (match := run.match) is not None]
+    if requeued := _choose_requeued(request, comparable_runs):
         return requeued
 
-    exact_matches = [(run, match) for run, match in earlier if match.is_exact]
+    exact_matches = [(run, match) for run, match in comparable_runs if match.is_exact]
     if request.resume is not None:
-        with_same_arguments = [(run, match) for run, match in earlier if not match.other_arguments]
+        with_same_arguments = [(run, match) for run, match in comparable_runs if not match.other_arguments]
         return _choose_on_request(request, _unedited_first(exact_matches) or with_same_arguments, task_runs)
 
-    if request.fresh or request.observe or not earlier:
+    if request.fresh or request.observe or not comparable_runs:
         return _NEW
     if not exact_matches:
-        closest_run, closest_match = min(earlier, key=lambda pair: pair[1].distance)
+        closest_run, closest_match = min(comparable_runs, key=lambda pair: pair[1].distance)
         return _explain_mismatch(closest_run, closest_match)
     if live := next((run for run, _ in exact_matches if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
 
     run, match = _unedited_first(exact_matches)[0]
-    # A run that has failed by a refusal is left to the end, where the message gives that reason.
+    # A refusal also leaves the run FAILED. That case goes on to `_start_over` below, whose message gives the reason.
     if run.state in _ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
         message = f"starting over; --resume={run.job} would continue that {run.state} run"
@@ -456,7 +461,11 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
     """Resume this command's run from before a requeue of the Slurm job, if there is one.
 
     A requeue runs the same batch script again, so an edit or an incidental difference is no obstacle. But that script
-    may hold a sweep. A run that fits better, or a second one that fits as well, rules the others out.
+    may hold a sweep. So of this Slurm job's runs, only the first of these groups that is not empty is considered:
+
+    1. those with the same arguments and variables, and with unedited files;
+    2. those with the same arguments and variables;
+    3. a run that differs only incidentally, as by today's date, if there is no second such run.
     """
     slurm = request.slurm
     if slurm is None or not slurm.restarts:

@@ -4,6 +4,9 @@ A shell script may launch several trainings in turn. If it is preempted in the t
 must not train again, and the third must resume. The takeover process (cli/takeover.py) makes a CommandPart for each
 launch to decide that.
 
+*The command* is always that shell script. But the type `Command`, and so `self._command` and `command()`, stand for one
+launch, because a launch chooses its run as if it had been typed by itself (same_command.py).
+
 A launch's *family* is all runs that have its name. Its own earlier runs are among them. *Twins* are runs whose launches
 cannot be told apart. The *host* is the job that runs the command, if the command runs as a job.
 
@@ -62,8 +65,15 @@ _ONLY_ONCE: Final = ("fresh", "step", "skip-batches")
 class CommandPart(RunObserver):
     """One launch on one node. It counts as its command's next one, finds its earlier runs, and keeps its record.
 
-    The first node calls `pass_over`, and otherwise starts the run that `command` chooses. A further node learns through
-    `is_passed_over` what the first has decided. Both call `finish` after the job.
+    Each node's takeover process goes through these steps:
+
+    1. The constructor names the launch, and on the first node finds the run that it had last time.
+    2. The first node calls `pass_over`. If that run's results still stand, it notes a *pass* in the run, and exits.
+    3. Otherwise it starts the run that `command()` chooses. `uses` is called with that run before its ranks start.
+    4. A further node polls `is_passed_over` while it waits for that job, and exits if it finds a new pass instead.
+    5. `finish` is called after the job.
+
+    `uses` and `is_passed_over` override the callbacks of RunObserver.
 
     A launch's position among its command's launches changes whenever a sweep skips a member. So the position only
     breaks a tie after the user has named a run.
@@ -143,10 +153,11 @@ class CommandPart(RunObserver):
 
     def _find_last(self) -> PastRun | None:
         """Return the newest run of this very launch, if possible one that has read today's settings files."""
+        # Releases up to 0.4.0 recorded no `caller`, and told equal launches apart only by their positions. If this
+        # launch matches such runs at several positions, it could be any of them, so they are marked as twins.
         launches = {
             run.folder: earlier for run in self._command.own_runs() if (earlier := self._read_earlier(run.folder))
         }
-        # Only records of the old format 1 lack a caller. They told equal launches apart by their positions alone.
         launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
         if len({earlier.record.number for earlier in launches.values()}) > 1:
             # This writes to the runs' records, so the runs are read again below.
@@ -179,7 +190,11 @@ class CommandPart(RunObserver):
         return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
 
     def _find_named(self, job: str) -> RunFolder | None:
-        """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better."""
+        """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
+
+        Every launch of the command sees the option. In a sweep over `--lr 0.1` and `--lr 0.2`, where JOB is the second
+        run, the first launch leaves JOB alone, because its own run fits it better.
+        """
 
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
             """Return a sort key that prefers few differences, then unedited files, then the same position."""
@@ -227,7 +242,7 @@ class CommandPart(RunObserver):
         return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
 
     def command(self) -> Command:
-        """Return the command that chooses this launch's run."""
+        """Return the `Command` that chooses this launch's run."""
         command = replace(self._command, spec=self.spec)
         if self._requested_run is None:
             return command
@@ -292,15 +307,15 @@ class CommandPart(RunObserver):
         """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
         differences = self._command.compare(record) if record else None
-        is_surplus = self._is_surplus(last)
+        resumes_after_success = self._is_surplus(last)
         # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
-        if record is None or differences is None or (differences.has_moved and not is_surplus):
+        if record is None or differences is None or (differences.has_moved and not resumes_after_success):
             return "it now names another place"
         if record.has_twin:
             return "its command made this very launch several times"
-        if self._command_folder.notes("trained") or (is_surplus and self._follows_newer_results(last)):
+        if self._command_folder.notes("trained") or (resumes_after_success and self._follows_newer_results(last)):
             return "an earlier launch has run again"
-        if not is_surplus and (edited := run.edited):
+        if not resumes_after_success and (edited := run.edited):
             return f"{edited[0]} was edited"
         return last.obstacle()
 
@@ -339,7 +354,7 @@ class CommandPart(RunObserver):
     # The record
 
     def uses(self, folder: RunFolder) -> None:
-        """Record this launch in its run, and in its host. This callback of RunObserver comes once the run is chosen."""
+        """Record this launch in its run, and in its host."""
         super().uses(folder)
         if self.host is not None:
             with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:

@@ -142,7 +142,11 @@ class JobFile:
 
 @dataclass(frozen=True)
 class JobFileRun(StoredRun):
-    """An earlier run, as a job file sees it."""
+    """An earlier run, as a job file sees it.
+
+    It overrides five of the properties that `choose_run` reads. `standing`, `state` and `is_live` add what Slurm
+    says to what StoredRun finds in the run directory. `relation` and `differences` compare the run with the launch.
+    """
 
     job_file: JobFile
 
@@ -154,8 +158,8 @@ class JobFileRun(StoredRun):
             return None
         if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
             return None  # the only way to move a run from a cluster that cannot be asked from here
-        # A submission yields to any Slurm job that may still continue the run (`is_held`). Other launches use the
-        # narrower `is_reserved`, because a user's batch script may submit its successor before it ends.
+        # `is_held` covers any Slurm job that may still continue the run. `is_reserved` leaves out a running batch
+        # script of the user's own. Such a script may submit its successor before it ends, which must get the run.
         is_taken = standing.is_held if self.job_file.request().submits else standing.is_reserved
         return standing if is_taken else None
 
@@ -207,7 +211,14 @@ class JobFileRun(StoredRun):
 
     @property
     def has_other_additions(self) -> bool:
-        """Whether the run was launched with other arguments, or other values of variables that select a training."""
+        """Whether the run was launched with other arguments, or other values of variables that select a training.
+
+        Whether a changed variable selects a training depends on where it comes from:
+
+            passed       `-e LR=0.1`         yes, unless zrun knows all the run's code, and none of it mentions LR
+            referenced   `$LR` in job.yaml   yes, if the file had that reference both times
+            inherited    `export LR=0.1`     only under Trainer or Lightning, and if the run's code mentions LR
+        """
         old_additions = self._record
         if old_additions is None:
             return False
@@ -223,7 +234,6 @@ class JobFileRun(StoredRun):
         if differences is None or differences.words:
             return True
 
-        # `passed` variables are set on the command line, and `referenced` ones are expanded in the job file.
         passed = self._changed_variables & (old_additions.passed | new_additions.passed)
         knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
@@ -283,7 +293,11 @@ class JobFileRun(StoredRun):
         return runs.mentioned_variables(self.folder, self._changed_variables & inherited)
 
     def _has_replaced_file(self) -> bool:
-        """Whether an edit has taken away the name of the run's script, of a settings file or of its output."""
+        """Whether an edit has taken away the name of the run's script, of a settings file or of its output.
+
+        An edit from `--config small.yaml` to `--config large.yaml` counts if the run has read small.yaml, and that file
+        still exists. One from `--lr 0.1` to `--lr 0.2` counts only with an output folder such as out/lr-0.1.
+        """
         old_spec = self._spec
         spec = self.job_file.spec
         # Leave out the words that the job file did not spell out, since no edit can have removed them.

@@ -64,6 +64,8 @@ _POLL_S: Final = 0.25
 class Command:
     """A command about to be launched.
 
+    For a launch below a command, LaunchCommand overrides `_describe`, `_request`, `_runs`, `_twins` and `_compare_old`.
+
     Attributes:
         named: `--name` was given, which identifies the run whatever the arguments.
         resume: The id given with `--resume`; empty without one, and None without the option.
@@ -196,8 +198,10 @@ class Command:
         if not job:
             if record is None or record.folder.spec_json.exists():
                 return None
-            changed = self.compare(record)
-            is_other_command = changed is None or changed.words or (changed.variables and self.resume is None)
+            differences = self.compare(record)
+            is_other_command = (
+                differences is None or differences.words or (differences.variables and self.resume is None)
+            )
             if is_other_command and not self.named:
                 return None
             job = record.folder.job
@@ -209,13 +213,13 @@ class Command:
             if not manifests or any((saved.job, saved.name) != (job, self.spec.name) for saved in manifests):
                 return None
             _wait_until_unused(directory, job, self.say)
-            attempts = max([*manifest.claimed_by(directory), *(saved.attempt for saved in manifests)])
+            last_attempt = max([*manifest.claimed_by(directory), *(saved.attempt for saved in manifests)])
         except OSError:
             return None  # reported by runs.check_checkpoints
 
         folder = runs.make_folder(self.runs_dir, self.spec.name, job)
         text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
-        return RunChoice(folder, text, earlier_attempts=attempts)
+        return RunChoice(folder, text, earlier_attempts=last_attempt)
 
 
 def mark_twins(folders: Iterable[RunFolder]) -> None:
@@ -247,7 +251,11 @@ class CommandRun(StoredRun):
         )
 
     def _rewritten_files(self, record: CommandRecord, changed: Differences) -> tuple[str, ...]:
-        """Return the arguments that name the same file as in the recorded command, but whose file has changed."""
+        """Return the arguments that name the same file as in the recorded command, but whose file has changed.
+
+        If the command has itself written `cfg.yaml`, that word is compared by the file's content too. So a word that is
+        among the `changed` ones although its text is equal must have another content.
+        """
         if record.identity is None:
             return ()
         pairs = (
@@ -330,8 +338,9 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
     if run_job and is_in_other_slurm_job and (running := slurm_job.is_running(run_job)) is not None:
         return running  # Slurm's answer also holds where the nodes do not see each other's locks
 
-    # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while. So
-    # outside Slurm, it is ignored for a started run on this command's port, whose first node would have answered.
+    # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while, so there
+    # is one exception outside Slurm. If the run has started on the port that this command is about to use, then a live
+    # coordinator would have answered above. The lock is therefore taken to be stale.
     run_backend = backend.read(folder)
     has_started = run.state not in ("", JobState.PENDING)
     has_its_port = bool(command.port) and command.port in (run_backend.port, run_backend.referral_port)

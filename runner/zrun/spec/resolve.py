@@ -129,7 +129,8 @@ def translate_run(
 
         source_words = run.span.source.text[run.span.start : run.span.end].split()
         for word in translation.run:
-            # A quoted word has its quotes in the source, so it is not found there. A `[` begins a YAML list.
+            # Warn of `run: train.py *.txt`. The user means the literal text in `'*.txt'`, which keeps its quotes in
+            # `source_words` and so is not found there, and in a YAML list, which begins with `[`.
             is_unquoted_glob = "*" in word and word in source_words and not source_words[0].startswith("[")
             if is_unquoted_glob:
                 notify(
@@ -155,9 +156,12 @@ def _is_true(root: MappingNode, name: str) -> bool:
 def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdir: Path, span: Span) -> MappingNode:
     """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning.
 
-    A *wrapper* is a prefix such as `uv run`, which the translation has turned into a setup command. For example,
-    `workdir: /a`, `setup: make` and `run: cd b && uv run train.py` give the workdir /a/b, and a setup that runs `cd
-    /a`, `make`, `cd /a/b` and then the wrapper.
+    A *wrapper* is a prefix such as `uv run`, which the translation has turned into a setup command. With `workdir: /a`:
+
+        run                       new workdir   new setup   new setup, if the job has `setup: make`
+        cd b && python train.py   /a/b          none        cd /a && make
+        uv run train.py           /a            WRAPPER     make && cd /a && WRAPPER
+        cd b && uv run train.py   /a/b          WRAPPER     cd /a && make && cd /a/b && WRAPPER
     """
     new_workdir = translation.settings.pop("workdir", None)
     wrapper = translation.settings.pop("setup", None)
@@ -168,22 +172,22 @@ def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdi
     if own_setup is BAD:
         return root  # reported with the other fields
 
-    # The job's own setup runs in its own workdir, and the wrapper in the command's.
+    # The braces make the job's setup one operand of `&&`. The line break ends any comment in its last line.
     commands = [f"{{ {own_setup}\n}}"] if own_setup else []
-    values = {}
+    new_fields = {}
     if new_workdir is not None:
-        values["workdir"] = str(translation.workdir)
+        new_fields["workdir"] = str(translation.workdir)
         commands = [f"cd {shlex.quote(str(workdir))}", *commands] if own_setup else []
         if "/" in (python := _text(root.get("python"))):
-            values["python"] = str(workdir / python)
+            new_fields["python"] = str(workdir / python)
     if wrapper is not None:
         if own_setup:
             commands.append(f"cd {shlex.quote(str(translation.workdir))}")
         commands.append(str(wrapper.value))
 
     if commands and (new_workdir or wrapper):
-        values["setup"] = " && ".join(commands)
-    for name, value in values.items():
+        new_fields["setup"] = " && ".join(commands)
+    for name, value in new_fields.items():
         root = with_value(root, [name], _to_node(value, span), span)
     return root
 

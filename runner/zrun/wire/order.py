@@ -64,12 +64,14 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     resume: str = "auto"
     """auto | never | a path."""
     fresh: bool = False
+    """`--fresh`: ignore snapshots and other runs' checkpoints. In contrast, resume="never" restores nothing at all."""
     committed: int | None = None
     """Step of the job's newest checkpoint. If set, an empty checkpoint directory must be the wrong one."""
     quarantined: list[str] = []
     """The batches and samples that the ranks must avoid, because they have made earlier attempts fail."""
 
     skip_setup: bool = False
+    """This agent has already run the job's `setup` commands, for an earlier attempt."""
     devices: tuple[int, ...] | None = None
     """The local GPUs that the ranks may use; None means all."""
     lease: Lease = Lease.NONE
@@ -125,6 +127,16 @@ class End(StrEnum):
 
 
 class Ending(msgspec.Struct, frozen=True):
+    """How and when a node ends its ranks.
+
+    A preemption with 120 s left may be `Ending(End.SAVE, 120, why, signalled=True, hold_s=22)`. Then:
+
+    - Ranks that can stop at a common step save there. With `signalled`, the script's own handler then gets `signal`.
+    - Other ranks train on for up to `hold_s`, in which the script's own next save is expected, and then get `signal`.
+
+    After a fault, the order is End.KILL with `keep`.
+    """
+
     how: End
     within_s: float
     why: str
@@ -132,11 +144,10 @@ class Ending(msgspec.Struct, frozen=True):
     keep: bool = False
     """Ranks may first finish a snapshot, because another attempt may follow this failure."""
     signal: str = "TERM"
-    """What ranks get in place of SIGTERM if they cannot save at a common step: the signal that zrun received."""
+    """The signal that zrun has received, without `SIG`. The ranks get it in place of SIGTERM."""
     signalled: bool = False
-    """A signal or a preemption caused this, so after a save at the common step the script's handler gets `signal`."""
+    """A signal or a preemption has caused the ending, and not a request such as `zrun stop`."""
     hold_s: float = 0.0
-    """How long ranks that cannot save at a common step go on without `signal`, because their own save is due."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):
@@ -173,6 +184,7 @@ class JobOrder(msgspec.Struct, frozen=True):
     """The job has finished: clean up and drop it from the next report."""
 
     why: str = ""
+    """The reason for this order, in words for the user."""
     because: int = 0
     """Number of the event that caused this order."""
 
@@ -229,6 +241,7 @@ class Order(msgspec.Struct, frozen=True, tag="order", tag_field="t"):
     """Numbers the orders. A report confirms the last one applied as its `order_serial`."""
     jobs: dict[str, JobOrder]
     lease_s: float = 3.0
+    """The shortest `restart.lease` of the node's jobs. The coordinator always sets it, so the default is not used."""
     acked: int = 0
     """The newest report serial seen."""
 

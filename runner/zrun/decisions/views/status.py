@@ -346,8 +346,15 @@ def fatal_incident(job: Job) -> int | None:
 def next_step(job: Job) -> str | None:
     """Return what the user should do next, or None if that is a plain `zrun resume`.
 
-    The advice for the failure comes first, followed by how to continue. `spec.torchrun` is set if the job was given as
-    a torchrun command line, and `for_torchrun_form` rewords the advice for such a job.
+    The advice for the failure comes first, followed by how to continue a job that has ended without success:
+
+        it was only observed, without a checkpoint    continue as without zrun
+        its last restart ignored the script's save    say how the script resumes, unless there is other advice
+        it comes from a job file                      `zrun resume JOB`
+        it was typed as a command (`spec.torchrun`)   give the same command again
+
+    That command needs `--resume=JOB`, unless the job was preempted, or has failed before any step or save.
+    `for_torchrun_form` rewrites a hint's `zrun resume` into that form.
     """
     hint = _failure_hint(job)
     if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
@@ -355,8 +362,8 @@ def next_step(job: Job) -> str | None:
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
         return OBSERVED
 
-    names_command = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
-    if hint and not names_command and not job.spec.observe and saved_view(job) is not None:
+    says_how_to_continue = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
+    if hint and not says_how_to_continue and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
     point = find_resume_point(job)
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
@@ -369,8 +376,10 @@ def next_step(job: Job) -> str | None:
     if job.state is JobState.PREEMPTED and not job.spec.observe:
         if point is not None and point.source is ResumeKind.START:
             return f"{same_command(job.spec.nodes_max)}; the job will {describe_point(point)}"
-        fresh = job.attempts[0].fresh if job.attempts else job.fresh
-        return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
+        began_with_fresh = job.attempts[0].fresh if job.attempts else job.fresh
+        return repeat_command(
+            None, job.spec.nodes_max, ", without --fresh" if began_with_fresh else " (--fresh starts over)"
+        )
 
     has_save = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
     if job.state is JobState.FAILED and not (hint or has_save or any(attempt.reached for attempt in job.attempts)):
@@ -517,12 +526,14 @@ def rank_view(
     """
     ended = over or not row.flags & RowFlag.ALIVE
     has_collectives = RowFlag.RECORDER in row.flags and row.coll_seq > 0
+    # A new collective counts as progress too. The row's ages date from its report, which is itself `heard_s` old.
     quiet_s = heard_s + (min(row.age_s, row.coll_age_s) if has_collectives else row.age_s)
     waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
 
     collective = name_collective(row.coll_op, row.coll_seq, standings)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
-        collective = row.coll_op  # sends have no number, and the host of a stalled device has run ahead
+        # Show no sequence number. A send has none, and the host's is ahead of the one at which its GPU is stuck.
+        collective = row.coll_op
 
     return {
         "rank": row.rank,

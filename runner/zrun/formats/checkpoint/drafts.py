@@ -1,13 +1,15 @@
 """A draft: the folder in which several nodes write one snapshot, and which any process can commit as a checkpoint.
 
-The writers may die, lose each other, or write the same rank's part twice. So they take no lock and overwrite nothing:
+The writers may die, lose each other, or write the same rank's part twice. So they take no lock, and only add files:
 
     layout-ID.json              the manifest without its files, and the ranks that need a file
     rank-R.TOKEN.safetensors    one rank's part; each writer has its own token
     rank-R.TOKEN.json           the receipt for that file, written once the file is durable
 
-Whoever finds a receipt for every rank of a layout creates the manifest. That is exclusive, so one choice among
-duplicates prevails. The folder then gets its final name, and loses all files that the manifest does not list.
+Whoever finds a receipt for every rank of a layout creates the manifest, which chooses one file for each rank. The first
+manifest stays, unless a kill has left only half of it. The folder then gets its final name, and loses the layouts and
+receipts. Duplicate parts are deleted only by a writer who is sure that the stored manifest is its own. Storage without
+exclusive creation cannot promise that, so they remain there.
 
 A writer (state/snapshot/persist.py) gets its Draft from `of_snapshot`, and calls `begin`. For each rank that it writes,
 it fills the file `path_for` and calls `add`. Once `missing_ranks` is empty, it calls `commit`. If all writers die just
@@ -148,11 +150,11 @@ class Draft:
         if receipts.keys() != set(layout.ranks):
             raise FileNotFoundError(f"{self.folder} has lost files")
         manifest = _complete_manifest(layout, [receipts[rank] for rank in layout.ranks])
-        is_exclusive = self._create_manifest(manifest)
+        is_our_manifest = self._create_manifest(manifest)
 
         checkpoint = self._give_final_name(manifest.step)
         with suppress(OSError):  # the checkpoint is valid with further files too
-            _remove_unlisted(checkpoint, manifest, duplicates_too=is_exclusive)
+            _remove_unlisted(checkpoint, manifest, duplicates_too=is_our_manifest)
 
     def _create_manifest(self, manifest: Manifest) -> bool:
         """Create the manifest unless another writer has. Return whether the stored one is certainly this one."""

@@ -17,9 +17,16 @@ The first half of this module is the Manifest and its JSON. It can be read at th
     read_outline()                 also each tensor's dtype and shape, and the *catalog*
     read()                         also each tensor's *chunks*: the byte ranges of its shards, from all files' indexes
 
-The catalog (catalog.py) says which rank stores which *piece* of each tensor. Tensors that are sharded alike share a
-*layout*, which describes their pieces as regular *runs*. A tensor is normally stored once. If it differs between the
-ranks, as batch-norm statistics do, a rank's *own copy* is named like `running_mean#rank-3`.
+The catalog (catalog.py) says which rank stores which part of each tensor. For a 6x4 weight, split by rows over 3 ranks:
+
+    piece     rank 1 has the 2x4 part at the offsets (2, 0)
+    run       a regular series of pieces: three of 2x4, each one rank and two rows further on
+    layout    all the runs of a tensor; `catalog.layouts` has it once for all tensors that are sharded alike
+    listing   the tensor's dtype, its whole shape, and the number of its layout
+    chunk     a piece with its byte range and digest, which only the index in rank 1's file has
+
+A tensor is normally stored once, and listed in `catalog.shared`. If it differs between the ranks, as batch-norm
+statistics do, `catalog.per_rank` lists the ranks' *own copies*, which are named like `running_mean#rank-3`.
 
 The second half names the folders, reads the claims and damage markers, and lists the checkpoints (`scan`).
 """
@@ -206,7 +213,7 @@ class Manifest:
         if (catalog := self.catalog) is None:
             return self
         indexes = {shard.rank: (shard.path, index_of(shard)) for shard in self.files}
-        layouts = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
+        pieces_by_layout = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
         tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
 
         def add(name: str, piece: Piece) -> None:
@@ -216,11 +223,11 @@ class Manifest:
                 tensors[name].chunks.append(find_chunk(path, index, name, piece))
 
         for name, listing in catalog.shared.items():
-            for piece in layouts[listing.layout]:
+            for piece in pieces_by_layout[listing.layout]:
                 add(name, piece)
         for name, listings in catalog.per_rank.items():
             for listing in listings:
-                for piece in layouts[listing.layout]:
+                for piece in pieces_by_layout[listing.layout]:
                     add(per_rank_name(name, piece.rank), piece)
         return replace(self, tensors=tensors)
 

@@ -225,10 +225,11 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
     saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        # A save that is written in place is finished by its manifest, and any other by losing its `.tmp`.
-        if step_and_attempt := parse_prefix(name):
+        # `parse_prefix` gives (500, 2) for `step-000500.attempt-2`, a save that is written in place and is finished by
+        # its manifest. Any other save is finished by losing its `.tmp`.
+        if in_place_save := parse_prefix(name):
             if not has_manifest(entry):
-                saves.append((entry, *step_and_attempt))
+                saves.append((entry, *in_place_save))
         elif match := UNFINISHED.fullmatch(name):
             saves.append((entry, int(match[1]), int(match[2])))
     return saves

@@ -107,7 +107,11 @@ class _Replay:
     """Builds the saves from the ledger, one entry at a time.
 
     Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, its owner
-    releases it. That damages the owner if the file held state, unless it was the owner's own doing.
+    releases it. If save 20 owns the state file `model.pt`, the file leaves its `files`, and further:
+
+        save 20 itself deletes it       it leaves `layout` too, as if it had never been written
+        save 30 replaces or deletes it  it joins `lost`, so save 20 is damaged; but it stays in `layout`, which still
+                                        shows what a complete save has
     """
 
     def __init__(self, world_sizes: dict[int, int | None]) -> None:
@@ -173,9 +177,9 @@ class _Replay:
 
         # If the script has resumed from the save without this file, then the save does not need it.
         loaded = self._loaded.get(current.attempt, {})
-        is_spare = owner.id in loaded.values() and path not in loaded
+        is_unneeded = owner.id in loaded.values() and path not in loaded
         # A release by the owner itself does not damage it.
-        self._release(path, by=owner if is_spare else self.saves.get(current))
+        self._release(path, by=owner if is_unneeded else self.saves.get(current))
 
     def _move(self, entry: Entry, current: SaveId) -> None:
         """Follow a rename. The file stays with its save, and any file that it overwrites is released."""
@@ -224,7 +228,7 @@ def extra_files(save: Save, saves: Sequence[Save]) -> list[Path]:
 
 
 def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
-    """Return the patterns of the files that an unfinished save is known to need, each with its count.
+    """Return the file patterns that all similar finished saves had, and that an unfinished one thus needs, counted.
 
     The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
     """

@@ -46,8 +46,14 @@ class Supervisor(Supervision[Child]):
     """Runs the coordinator and the agent as child processes. The loop is in `Supervision`.
 
     It first adopts what an earlier supervisor has left running. Between turns, it sleeps on a pipe that every signal
-    writes to, including the SIGCHLD of a child's exit. SIGTERM does not end it, but makes it ask the coordinator to
-    preempt or stop the job. After the job's end, SIGTERM means that the viewer has read the verdict.
+    writes to, including the SIGCHLD of a child's exit. SIGTERM does not end it:
+
+    1. While the job runs, `_on_term` sets `preempt_due`, and the signal wakes the loop.
+    2. The next `wait` sends the coordinator the request `on_term`, and repeats it every second until it is answered.
+    3. Once the job is final, SIGTERM means instead that the viewer has read the verdict.
+
+    `log`, `start_child`, `collect_exits`, `wait` and `end` implement the base class's abstract methods. That class owns
+    the pipe, which is written at `_wake` and read at `_woken`. Its `_died` schedules a child's restart.
 
     The `*_command` callables build each start's command line. With `term_stops`, the run is under Slurm.
     """
@@ -67,7 +73,7 @@ class Supervisor(Supervision[Child]):
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
         self.replaces = replaces
         self.on_term = "" if term_stops else "preempt"
-        """What to ask of the coordinator at SIGTERM. Under Slurm, it is decided then: "stop" only after scancel."""
+        """The request, "preempt" or "stop". Under Slurm, it is empty until the signal, and "stop" after scancel."""
         # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command

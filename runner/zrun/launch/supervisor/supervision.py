@@ -32,7 +32,7 @@ SHORT_S: Final = 5.0
 NEVER_CAME_UP: Final = 5
 """Give up after this many failed starts of a program that never came up."""
 _MAX_SHORT_LIVES: Final = crash_loop.LIMIT
-"""The same limit for a program that did come up. Not applied to the coordinator while ranks are running."""
+"""The same limit for a program that did come up."""
 AGENT_LEAVES_S: Final = 10.0
 """How long the agent gets to exit at the end, and how long it is not restarted after a deliberate exit."""
 LOCK_S: Final = 3.0
@@ -102,6 +102,15 @@ class Supervision(ABC, Generic[C]):
     A child is started again with a growing delay. The supervision ends when the job is final and the coordinator has
     exited, or when a child cannot be kept running. Meanwhile it restores a deleted run directory, and has the job save
     before Slurm's time limit. A subclass says how children start and end.
+
+    Unless the job is final, it gives up and sets `failed` in these cases:
+
+        `_died`   a child that has never come up has had NEVER_CAME_UP short lives in a row
+        `_died`   a child that had come up has had _MAX_SHORT_LIVES of them
+        `_over`   the agent's wrapper has exited with GAVE_UP, and AGENT_LEAVES_S have passed
+        `_over`   the journal was deleted, and no coordinator is left to restore it
+
+    The first two do not apply to the coordinator while ranks may be training.
     """
 
     def __init__(self, folder: RunFolder, coordinator: C, agent: C, port: int) -> None:
@@ -121,6 +130,7 @@ class Supervision(ABC, Generic[C]):
         self.failed = ""
         """Why the supervision has given up, if it has."""
         self.failed_program = ""
+        """The name of the child that could not be kept running."""
         self.crash_loop = ""
         """A message for the viewer while a child keeps crashing, even if it is still being restarted."""
 
