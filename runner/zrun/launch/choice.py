@@ -253,7 +253,7 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # The name alone would start a new run, but a bare `--resume` also continues one that has failed or was stopped.
     if run := last_of_training(task_runs):
         return _resume_on_request(request, run)
-    return _choose_on_request(request, [], task_runs)
+    return _choose_for_bare_resume(request, [], task_runs)
 
 
 def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
@@ -317,7 +317,7 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
     if request.on_cluster:
         return _choose_on_cluster(request, newest)
     if newest.standing is not None:
-        return _choose_held(request, newest, newest.standing)
+        return _follow_or_refuse_held(request, newest, newest.standing)
 
     job = newest.job
     if newest.state in _ENDED_FOR_GOOD:
@@ -332,7 +332,7 @@ def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoic
     return _resume_unfinished(newest)
 
 
-def _choose_held(request: LaunchRequest, run: PastRun, standing: Standing) -> RunChoice:
+def _follow_or_refuse_held(request: LaunchRequest, run: PastRun, standing: Standing) -> RunChoice:
     """Follow a run that another Slurm job holds, or raise an error.
 
     That job keeps the run as it was submitted, so only a repetition of the same submission may follow it.
@@ -415,7 +415,7 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
     exact_matches = [(run, match) for run, match in comparable_runs if match.is_exact]
     if request.resume is not None:
         with_same_arguments = [(run, match) for run, match in comparable_runs if not match.other_arguments]
-        return _choose_on_request(request, _unedited_first(exact_matches) or with_same_arguments, task_runs)
+        return _choose_for_bare_resume(request, _unedited_first(exact_matches) or with_same_arguments, task_runs)
 
     if request.fresh or request.observe or not comparable_runs:
         return _NEW
@@ -509,7 +509,7 @@ def _start_over(run: PastRun, why: str) -> RunChoice:
     return RunChoice(None, f"{run.job} did not finish, but {why}; starting over (--resume={run.job} would continue it)")
 
 
-def _choose_on_request(
+def _choose_for_bare_resume(
     request: LaunchRequest, candidates: Sequence[tuple[PastRun, Match]], task_runs: Sequence[PastRun]
 ) -> RunChoice:
     """Choose for `--resume` without an id: the first candidate, unless that is ambiguous.
@@ -545,7 +545,7 @@ def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> 
 def _resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     job = run.job
     if run.standing is not None:
-        return _choose_held(request, run, run.standing)
+        return _follow_or_refuse_held(request, run, run.standing)
     if run.state == JobState.SUCCEEDED and not request.goes_back:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:

@@ -100,7 +100,7 @@ class CommandPart(RunObserver):
         self._script = _name_script("launch" if is_temporary else spec.name, context)
         # `position` is the number of earlier launches of the same script.
         position = folder.note("names", self._script).count(self._script)
-        name = self._numbered(position) if "name" in context.options else to_job_name(self._script)
+        name = self._numbered_name(position) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
         # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
@@ -130,7 +130,7 @@ class CommandPart(RunObserver):
 
     # The launch's name, and its earlier runs
 
-    def _numbered(self, position: int) -> str:
+    def _numbered_name(self, position: int) -> str:
         """Return the name for a launch of this script that follows `position` others: train, train-2, and so on."""
         return to_job_name(f"{self._script}-{position + 1}" if position else self._script)
 
@@ -142,7 +142,7 @@ class CommandPart(RunObserver):
         """
         if "name" not in self._context.options or spec.nodes_max > 1:
             return runs.find_runs(Path(self._context.runs), name)
-        numbered = re.compile(rf"{re.escape(self._numbered(0))}(-\d+)?")
+        numbered = re.compile(rf"{re.escape(self._numbered_name(0))}(-\d+)?")
         return runs.find_runs_where(
             Path(self._context.runs), lambda other: other == name or bool(numbered.fullmatch(other))
         )
@@ -177,7 +177,7 @@ class CommandPart(RunObserver):
         if job is None:
             return None
         if job:
-            return self._find_named(job)
+            return self._find_by_requested_id(job)
         last = self._last_run or self._find_only_similar()
         if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
             return None
@@ -189,7 +189,7 @@ class CommandPart(RunObserver):
         similar = [run for run in family_runs if run.match and not run.match.other_arguments]
         return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
 
-    def _find_named(self, job: str) -> RunFolder | None:
+    def _find_by_requested_id(self, job: str) -> RunFolder | None:
         """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
 
         Every launch of the command sees the option. In a sweep over `--lr 0.1` and `--lr 0.2`, where JOB is the second
@@ -235,7 +235,7 @@ class CommandPart(RunObserver):
         if directory.rpartition("/")[0] != shared_dir:
             taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
             for number in count(position):
-                directory = f"{shared_dir}/{self._numbered(number)}"
+                directory = f"{shared_dir}/{self._numbered_name(number)}"
                 # The note reserves the directory against the command's other launches.
                 if directory not in taken and directory not in self._command_folder.note("dirs", directory):
                     break
@@ -258,7 +258,7 @@ class CommandPart(RunObserver):
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
         last = self._read_earlier(run.folder)
-        if last is None or not self._continues(last):
+        if last is None or not self._continues_command_of(last):
             return False
 
         # These are the result files that no longer hold what the launch wrote to them.
@@ -267,7 +267,7 @@ class CommandPart(RunObserver):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
-        if self._is_surplus(last):
+        if self._resumes_after_success(last):
             self._say(f"zrun: {run.job} has SUCCEEDED; there is nothing to resume (leave out --resume to start over)")
             if edited := run.edited:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
@@ -283,7 +283,7 @@ class CommandPart(RunObserver):
         launch_output.print_again(run.folder, self._context.host_pid)
         return True
 
-    def _continues(self, last: EarlierLaunch) -> bool:
+    def _continues_command_of(self, last: EarlierLaunch) -> bool:
         """Whether this command continues the one that made the earlier launch, as opposed to starting over."""
         slurm = self._command.slurm
         previous_slurm = runs.read_slurm_job(last.folder)
@@ -295,7 +295,7 @@ class CommandPart(RunObserver):
             return True
         return "fresh" not in options and ("resume" in options or last.is_of_interrupted_command())
 
-    def _is_surplus(self, last: EarlierLaunch) -> bool:
+    def _resumes_after_success(self, last: EarlierLaunch) -> bool:
         """Whether `--resume` is given to a command that has succeeded, as in the last jobs of a chain.
 
         Neither an edit nor another temporary folder is then a reason to train over the finished results.
@@ -307,7 +307,7 @@ class CommandPart(RunObserver):
         """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
         differences = self._command.compare(record) if record else None
-        resumes_after_success = self._is_surplus(last)
+        resumes_after_success = self._resumes_after_success(last)
         # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
         if record is None or differences is None or (differences.has_moved and not resumes_after_success):
             return "it now names another place"

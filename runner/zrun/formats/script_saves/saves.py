@@ -74,7 +74,7 @@ class Save:
     @property
     def state_files(self) -> list[Path]:
         """The files with training state, except temporary ones. A copy of the best model counts only if it is alone."""
-        candidates = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
+        candidates = [path for path, kind in self.files.items() if kind is Kind.STATE and not _has_temporary_name(path)]
         candidates = [path for path in candidates if not self.is_side_file(path)]
         return [path for path in candidates if not OCCASIONAL.search(path.name)] or candidates
 
@@ -251,7 +251,9 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
 
 def _patterns(paths: set[Path]) -> Counter[str]:
     """Count the files by pattern, without temporary files and copies of the best model."""
-    return Counter(pattern(path) for path in paths if not _is_staged(path) and not OCCASIONAL.search(path.name))
+    return Counter(
+        pattern(path) for path in paths if not _has_temporary_name(path) and not OCCASIONAL.search(path.name)
+    )
 
 
 def named_best(path: Path) -> tuple[bool, bool]:
@@ -264,7 +266,7 @@ def pattern(path: Path | str) -> str:
     return re.sub(r"\d+", "N", str(path))
 
 
-def _is_staged(path: Path) -> bool:
+def _has_temporary_name(path: Path) -> bool:
     """Whether the file or its folder has a temporary name. A folder that is just called `tmp` does not count."""
     folder = path.parent.name
     is_staging_folder = is_temporary(path.parent) and re.search(r"[._-]", folder) and not _FROM_MKTEMP.fullmatch(folder)

@@ -150,7 +150,7 @@ class Supervisor(Supervision[Child]):
         argv = self.coordinator_command(self.port) if child is self.coordinator else self.agent_command()
         child.start(argv, self.folder.root)
 
-    def _request_preempt(self, now: float) -> None:
+    def _send_term_request(self, now: float) -> None:
         """Send a pending preempt or stop request, retrying every second until the coordinator accepts it."""
         if self.preempt_due is None or now < self.preempt_due:
             return
@@ -170,7 +170,7 @@ class Supervisor(Supervision[Child]):
 
     def wait(self, until: float) -> None:
         """Send a pending preempt request and run the checks that are due. Then sleep until a signal or a deadline."""
-        self._request_preempt(time.monotonic())
+        self._send_term_request(time.monotonic())
         if self._lost_nodes is not None:
             if time.monotonic() >= self._lost_nodes.due:
                 self._lost_nodes.look()
