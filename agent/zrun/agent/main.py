@@ -166,8 +166,14 @@ class Agent:
     It has a JobRunner for each job. `run` polls them in a loop, while the CoordinatorClient calls `_report` for what to
     send and `_on_message` with what it receives.
 
-    SIGTERM sets `_shutdown_deadline`, until which the jobs may save and stop. `end` sets `_exit_reason`, and kills
-    them at once. Either way, `run` returns only when all jobs are idle.
+    The agent's end has these states:
+
+        _shutdown_deadline   _exit_reason   state
+        None                 None           running
+        set, by SIGTERM      None           *leaving*: the jobs may save and stop; at the deadline, `end` is called
+        any                  set, by `end`  the jobs are killed at once
+
+    Either way, `run` returns only when all jobs are idle.
     """
 
     def __init__(
@@ -359,17 +365,21 @@ class Agent:
     def _protect_snapshots(self, now: float) -> None:
         """Tell each job whether the node may lose its allocation, and have a requeue wait for its snapshot.
 
-        A requeue by Slurm loses all nodes' memory. So the agent keeps a file in the run directory, the *hold*, while a
-        snapshot is not on disk. Whoever wants to requeue announces that in the file. If the coordinator is silent too,
-        the agent then stops the ranks, so that their state can be written.
+        A requeue by Slurm loses all nodes' memory. If the first node is lost with its coordinator, this happens:
+
+        1. While its snapshot is not on disk, this node keeps renewing a file in the run directory, the *hold*.
+        2. Whoever wants to requeue the job marks that file and waits. The next renewal sets `is_requeue_announced`.
+        3. Since the coordinator is silent too, the agent stops the ranks. OutlookChanged makes the job's state machine
+           write the snapshot without an order.
+        4. After the write, `holds_requeue` is false, and `allow_requeue` removes the hold.
         """
         quiet_s = self._reachability.reach.quiet_s
         # DECIDE is the fraction of a lease after which a node gives up on a silent coordinator.
         is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
-        is_quiet = quiet_s >= _QUIET_S
+        is_coordinator_silent = quiet_s >= _QUIET_S
         for job in self._jobs.values():
             state = job.machine.state
-            is_requeue_due = is_quiet and job.storage.is_requeue_announced
+            is_requeue_due = is_coordinator_silent and job.storage.is_requeue_announced
             outlook = e.OutlookChanged(self._shutdown_deadline is not None, is_first_node_gone or is_requeue_due)
             if outlook != state.outlook:
                 job.feed(outlook)
@@ -377,7 +387,7 @@ class Agent:
                 _stop_for_requeue(job)
 
             if self._shares_allocation and holds_requeue(state):
-                job.storage.hold_requeue(now, _QUIET_S if is_quiet else requeue_hold.RENEW_S)
+                job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
             else:
                 job.storage.allow_requeue()
 

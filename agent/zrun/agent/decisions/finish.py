@@ -74,7 +74,16 @@ def _all_steps_done(workers: list[WorkerRecord]) -> bool:
 
 
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
-    """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it."""
+    """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it.
+
+    The first case that applies decides. "None", "all" and "one" refer to the ranks in `alive`:
+
+        none waits in a collective, and zrun would see it if one did   never, unless they must save together
+        all are exiting too                                            `exit_s` after the exit
+        one waits in a collective                                      WINDOW_S after the exit or the wait's start
+        `ended` has quit mid-script, or one is in a later step         WINDOW_S after the exit
+        otherwise                                                      `exit_s` after the exit
+    """
     assert ended.ended_at is not None
     # The rank has called exec, so its heartbeat no longer tells how far it has come.
     if Flag.REPLACED in ended.flags:
@@ -96,7 +105,6 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
 
-    # The script has finished and no rank is seen to wait. The short wait applies if others have begun a later step.
     last_step = 0
     if ended.heartbeat is not None:
         # Without a Session, the heartbeat shows the next step as soon as one completes.
@@ -218,21 +226,30 @@ def drive_groups(state: NodeState) -> None:
 
 
 def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
+    """Whether the attempt fails because of the group's ranks, so that their failures replace the script's.
+
+    The group fails by itself if a rank was killed during training, or if the others are stuck waiting for a failed one.
+    Otherwise the script may still handle the problem, so the group fails only once the script has, and:
+
+    - the script is itself a member, and the group has casualties or is still running; or
+    - zrun has ended the script, and the group's ranks with it; or
+    - the script has raised or exited after a casualty, as when mp.spawn passes a child's error on.
+    """
     if state.doing in (Doing.IDLE, Doing.FINISHED):
         return False
     if not state.observing and (any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)):
         return True
 
-    # Otherwise the group fails only with the script, and only if it is the group whose ranks are being reported.
-    failure = failure_of(group.script, state.node, job_failing=False, why="")
-    if failure is None or group is not state.record.spawned:
+    # `record.spawned` is the one group whose ranks are being reported.
+    script_failure = failure_of(group.script, state.node, job_failing=False, why="")
+    if script_failure is None or group is not state.record.spawned:
         return False
     if group.includes_script and (group.casualties or group.active):
         return True
-    if failure.kind is FailureKind.ENDED_BY_US:
+    if script_failure.kind is FailureKind.ENDED_BY_US:
         return any(child.signalled_unix is not None for child in group.children)
     # An error with a code is zrun's own conclusion from the workers' errors, such as a refused resume.
-    is_consequence = failure.signal is None and not (group.script.error_report or {}).get("code")
+    is_consequence = script_failure.signal is None and not (group.script.error_report or {}).get("code")
     return is_consequence and bool(group.casualties)
 
 

@@ -110,7 +110,18 @@ class MemoryBudget:
         self._setup_peaks[local_rank] = max(size, self._setup_peaks.get(local_rank, 0))
 
     def decide(self, reading: Reading, now: float) -> Limits:
-        """Apply the rules at the top of this module to a reading."""
+        """Apply the rules at the top of this module to a reading.
+
+        The loop serves the most valuable use first. Suppose that zrun may allocate 184 GiB, and a snapshot has 60:
+
+            use         held   allowed   `planned` afterwards
+            SNAPSHOTS   60     184       120, because a second snapshot will follow
+            STAGING     60     64        180
+            STANDBYS    2      4         182
+            MIRRORS     0      2         182
+
+        `allocation_limit` only stops growth. A shortage begins when a use holds more than its `keep_limit`.
+        """
         setup_peak = sum(self._setup_peaks.values())
         self._ranks_peak = max(self._ranks_peak, setup_peak, reading.ranks or 0)
         negligible = int(_NEGLIGIBLE_SHARE * self._ranks_peak)

@@ -85,7 +85,17 @@ class NodeMachine:
         return min(due) if due else None
 
     def _drive(self) -> None:
-        """Do what is due, in this order: judge the attempt, end it if that is wanted, and begin the next one."""
+        """Do what is due, in this order: judge the attempt, end it if that is wanted, and begin the next one.
+
+        Each call does nothing unless its turn has come. After a crash of one rank, successive events lead to this:
+
+        1. `drive_phase` moves to FAILED, and `drive_snapshot` asks the other ranks to finish a snapshot in progress.
+        2. The coordinator's order names an incident, and `_drive_collect` asks for the ranks' stacks.
+        3. The coordinator orders a kill, which `wanted_ending` returns. `drive_abort` has the ranks abort their
+           communicators, and `drive_hurry` lets the standbys import at full speed.
+        4. Once `_delays_ending` is false, `drive_ending` moves to STOPPING, sets `record.killing` and asks for KillAll.
+        5. The shim's CleanupFinished leads to IDLE, and `_drive_begin` starts the next attempt when that is ordered.
+        """
         state = self.state
         self._drive_collect()
         start.drive_lost(state)

@@ -210,7 +210,14 @@ class PartitionDetector:
         return ""
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
-        """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF."""
+        """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF.
+
+        With a lease of 60 s, one peer is enough for CUT_OFF in any of these cases:
+
+        - It has not replied for 24 s, so the network may be split.
+        - It has never lost the coordinator, and its last contact is over 21 s later than this node's.
+        - It had lost the coordinator too, but has been back in contact for 51 s, while this node has not.
+        """
         silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"
         if not peers:
             return Assessment(Connectivity.CUT_OFF, f"{silence}, and this job may be moved (restart.fence: lease)")

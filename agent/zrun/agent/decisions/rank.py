@@ -49,8 +49,18 @@ NOTHING_FOUND: Final = PostMortem()
 class WorkerRecord:
     """One rank in one attempt. Times ending in `_at` are monotonic; `_unix` times are for display and ordering.
 
-    The node machine fills it from the rank's heartbeats, events and exit. An exception first arrives as a *candidate*,
-    while it still unwinds the stack. It then either moves to `caught`, or is followed by the final `error_report`.
+    The node machine fills it from the rank's heartbeats, events and exit. A rank reports an exception before it knows
+    whether the script will catch it. The exception's state is spread over these fields:
+
+        the exception                      is held in     and marked by
+        unwinds the stack                  candidate
+        is in an except clause             candidate      catching
+        was handled; the script went on    caught
+        can no longer be caught            candidate      leaving_at
+        has ended the script               error_report   raised_at
+
+    A successful end has two moments: the script ends (`over_unix`, `finished_at`), and then the process exits
+    (`ended_unix`, `ended_at`). `left_unix` is the earlier of the two.
     """
 
     rank: int

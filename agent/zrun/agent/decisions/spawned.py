@@ -159,10 +159,13 @@ class SpawnedGroup:
         return self.commands_since_unix <= unix < self.commands_until_unix + _COMMAND_S
 
     def record_exit(self, child: WorkerRecord) -> None:
-        """Decide who has ended a child. Once the script ends one, the others may crash in any way."""
+        """Add a child that has died of a signal to `killed`, unless zrun or the script has probably caused that.
+
+        Suppose that the script sends SIGTERM to rank 1. Deaths by SIGTERM are then its doing. So is a SIGABRT of rank
+        2, which may crash on losing its peer. But SIGKILL is never such a crash, so it must have come from outside.
+        """
         if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
             return
-        # SIGKILL is never such a crash: if the script has not sent it, someone else has.
         was_sent = child.signal in self.sent_signals | self.other_signals
         if was_sent or (self.sent_signals and child.signal != "SIGKILL"):
             return
@@ -175,22 +178,29 @@ class SpawnedGroup:
 
     @property
     def is_idle(self) -> bool:
-        """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
+        """Whether standing still is no hang, because the ranks may be waiting for work or for their end.
+
+        The first case that applies decides:
+
+            the script has ended or paused a rank, or all have left   idle
+            all ranks stand in a collective                           a hang: they wait for each other
+            a rank has completed no step yet                          idle, unless the script trains here and is blocked
+            the script is a member, or waits for this group           a hang
+            all ranks are still in the group, and one is blocked      a hang
+            otherwise                                                 idle
+        """
         active = self.active
         if self.sent_signals or not active or any(map(self._is_paused, active)):
             return True
-        # Ranks that all stand in a collective wait for each other, and not for work.
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return False
 
         if not all(map(last_step, self.members.values())):
-            # Before all members train, only a script that itself trains and waits for them shows a hang.
             return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
         if self.includes_script or (self._holds_up_script and not self.has_successor):
             return False
-        # The script does not wait for this group. It hangs only if all ranks are still in it and one is blocked.
-        is_held = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
-        return len(active) < self.size or not is_held
+        is_any_blocked = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
+        return len(active) < self.size or not is_any_blocked
 
     def _is_paused(self, member: WorkerRecord) -> bool:
         """A later heartbeat shows that the rank has continued, even if zrun has not seen the signal for that."""

@@ -299,8 +299,8 @@ class AttemptRecord:
         worker.after = event.after
         worker.where = event.after.where or worker.where
 
-        done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
-        if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
+        has_script_and_threads_ended = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
+        if event.signal in _CRASH_SIGNALS and has_script_and_threads_ended and worker.signalled_unix is None:
             # C++ libraries may abort during interpreter teardown, when the script's work is already done.
             # `lingered` makes the rank count as successful, whatever its exit status.
             worker.lingered = True
@@ -622,6 +622,7 @@ class NodeState:
 
         if record.node_failure:
             failures.insert(0, record.node_failure)
+        # An observed job has no failures until one of the failed processes has exited.
         elif self.observing and all(record.accountable[failure.rank].alive for failure in failures):
             return []
         return sorted(failures, key=lambda failure: failure.at)
@@ -644,7 +645,14 @@ class NodeState:
     def settled(self) -> bool:
         """Whether the failures are ready for root cause analysis.
 
-        False just after a failure, while an exception is still unwinding, and during the checkpoint.dir check.
+        When one rank dies, its peers soon raise errors too, and the agent may see those first. So the coordinator must
+        not judge at once. Counted from `failed_at`, the failures are settled after:
+
+            KILLED_SETTLE_S   if the earliest one is a death by signal
+            MIN_SETTLE_S      if no live rank still has an exception in flight
+            SETTLE_S          otherwise
+
+        Nothing is settled while the check of checkpoint.dir is under way.
         """
         record = self.record
         awaits_dir_check = record.dir_check_requested and not record.folder_shared

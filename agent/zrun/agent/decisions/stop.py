@@ -129,11 +129,11 @@ def _handlers_are_done(state: NodeState) -> bool:
     record = state.record
     if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
         return False
-    waiting = (
+    stuck_in_collective = (
         beat and (beat.in_collective or beat.device_stalled) and state.now >= beat.coll_entered_at + _LEFT_WAITING_S
         for beat in (worker.heartbeat for worker in record.living)
     )
-    return state.now >= record.ending_until or (len(record.living) < len(record.workers) and all(waiting))
+    return state.now >= record.ending_until or (len(record.living) < len(record.workers) and all(stuck_in_collective))
 
 
 def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
@@ -158,8 +158,12 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
     """Negotiate the common step on a single node.
 
-    The first call proposes a step. Later calls confirm the proposal once all ranks have acknowledged it, or propose a
-    later step if a rank is already past it. `record.ask` holds the current proposal.
+    `record.ask` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
+
+    1. `propose` picks step 43, one after the furthest rank, and `write_request` puts it in the control blocks.
+    2. Each rank that sees it in time acknowledges its sequence number as `ack_seq`, and waits at step 43.
+    3. Once all have acknowledged it, `advance_proposal` confirms it, and the ranks act on it. If a rank has instead
+       passed step 43 unawares, a later step is proposed under the next number, and the waiting ranks go on.
     """
     record = state.record
     positions = [

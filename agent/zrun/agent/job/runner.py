@@ -63,8 +63,14 @@ class JobRunner(Job):
     Raises msgspec.ValidationError for a job config of another version, and OSError if the run directory is unusable.
 
     The agent calls `apply_order` for each order, `poll` in its loop, `report` for each report, and `close` at the end.
-    The base class, Job, holds the spec, the storage, the shim and the `attempt` with its open files. A job is *steady*
-    while its ranks train and nothing is asked of them, and is then polled less often.
+    A job is *steady* while its ranks train and nothing is asked of them, and is then polled less often.
+
+    The base class, Job, holds the spec, the storage, the shim and the `attempt` with its open files. Its `run` starts a
+    background task. The runner's parts call back through its three abstract methods, which are implemented here:
+
+        feed          with the outcome of an action, or a message of the shim
+        poll          when a rank with urgent news wakes the agent
+        read_events   before a rank's exit is fed, so that the machine already knows its last error
     """
 
     def __init__(
@@ -176,7 +182,9 @@ class JobRunner(Job):
             if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
                 attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
 
-            heartbeats = attempt.heartbeats.read()  # first: no step may be seen before the events that precede it
+            # Heartbeats are read before the events, but fed after them. So when the machine sees step 8, it already has
+            # every event that the rank wrote before step 8.
+            heartbeats = attempt.heartbeats.read()
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
@@ -393,7 +401,8 @@ class JobRunner(Job):
         state = self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
         stacks = monitor_stacks.TakenStacks()
-        working = attempt.watched.working() if attempt is not None else frozenset()  # first: dumps are work too
+        # This is read before the stacks are taken, because writing a dump would make an idle rank look busy.
+        working = attempt.watched.working() if attempt is not None else frozenset()
         try:
             if attempt is not None:
                 stacks = await attempt.collect_diagnostics(state.record.ranks.values(), into, self.node)

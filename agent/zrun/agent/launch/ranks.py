@@ -115,8 +115,17 @@ class LaunchConfig:
 class RankLauncher:
     """Launches the ranks and tracks the standbys of one job on this node.
 
-    The shim owns the processes. This class sends it requests, and learns their outcome in `handle_message`. A standby
-    is first importing and then ready, and is forgotten once it becomes a rank. `post` runs calls on the run directory.
+    The shim owns the processes. This class sends it requests, and gets the answers in `handle_message`:
+
+    1. `shim.standby` starts a process. "standby-started" enters it in `_importing`.
+    2. "standby-ready" enters it in `_ready` too. At any time, "standby-gone" removes it from both.
+    3. `shim.activate` opens the store's port, and turns all standbys into ranks or none. This class forgets them. The
+       answer is "activated", or "not-activated", for example if the port is taken.
+
+    Steps 1 and 2 normally happen during the previous attempt, and their outcome goes to the state machine. If a launch
+    has to wait for them (`_launch_waits`), this class goes on to step 3 itself, and deals with lost standbys.
+
+    `post` runs calls on the run directory.
     """
 
     def __init__(

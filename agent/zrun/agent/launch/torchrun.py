@@ -268,11 +268,19 @@ def environment(
 ) -> tuple[dict[str, str], list[str]]:
     """Return the environment for torchrun and the ranks, and the names of the launcher variables removed from it.
 
-    `submitted` is the submitter's environment. `shim` is the pid of the shim, which holds the snapshot files.
+    `shim` is the pid of the shim, which holds the snapshot files. Each of these sources overrides those before it:
+
+    1. Defaults: PYTHONHASHSEED, the network interface for Gloo and NCCL, and the path for flight recorder dumps.
+    2. `submitted`, the submitter's environment, as `_inherit` filters it.
+    3. `spec.env`, without what would contradict zrun's launch, such as RANK, ZRUN_* and TORCHELASTIC_*.
+    4. The secrets.
+    5. zrun's own variables. PYTHONPATH and LD_PRELOAD are only extended.
+
+    CUDA_VISIBLE_DEVICES (GPUS) has its own order: the GPUs that `plan.devices` assigns, or else `device_selection`.
     """
-    variables, dropped = _inherit(spec, plan, paths.job, submitted)
-    # Launchers' variables, such as RANK, are dropped. `asked` keeps tuning variables that the job sets itself.
-    job_variables, refused = env.without_launchers(spec.env, asked=True)
+    variables, dropped_from_submitter = _inherit(spec, plan, paths.job, submitted)
+    # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
+    job_variables, dropped_from_spec = env.without_launchers(spec.env, asked=True)
     variables |= {**job_variables, **secrets}
     if spec.torchrun is None:
         variables["PYTHONUNBUFFERED"] = "1"
@@ -305,7 +313,7 @@ def environment(
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
-    # These select the network interface for Gloo and NCCL, unless the job's variables already do.
+    # The network interface is only a default, so it stands on the left.
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
@@ -320,11 +328,14 @@ def environment(
 
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
+    # `is_task` holds whenever srun would have started the script: for `joins_tasks`, and also for a task that runs as a
+    # command of its own. Both must get Slurm's warning signals.
     if spec.is_task:
         variables[env.TASK] = "1"
+    # The job's command may call a launcher itself, as a shell script calls torchrun. zrun then hosts that launch.
     if spec.may_launch:
         variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**submitted, **spec.env})
-    return variables, sorted({*dropped, *refused})
+    return variables, sorted({*dropped_from_submitter, *dropped_from_spec})
 
 
 def _describe_peers(plan: LaunchPlan) -> Peers:
@@ -340,7 +351,19 @@ def _describe_peers(plan: LaunchPlan) -> Peers:
 def _inherit(
     spec: JobSpec, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
+    """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get.
+
+    `without_own` removes ZRUN_*. `without_launchers` also removes what another launcher has set, such as RANK.
+
+    After a torchrun-style command, the ranks must see what the user's own launcher would have given them. The torchrun
+    that zrun starts would read or overwrite some of that. So these variables travel as JSON in env.VARIABLES, and each
+    rank applies them as it boots. For example:
+
+        "PET_NNODES": "2"                        an option that was meant for the user's torchrun
+        "TORCHELASTIC_MAX_RESTARTS": "3"         the user's value, whereas zrun's torchrun sets 0
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"   torchrun's default, since this form must behave like torchrun
+        "OMP_NUM_THREADS": None                  unset it: the user's launcher lacks this default (`no_defaults`)
+    """
     if spec.torchrun is None:
         variables, dropped = env.without_launchers(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
@@ -348,14 +371,12 @@ def _inherit(
         return env.without_own(submitted) | json.loads(env.get(env.INHERITED) or "{}"), []
 
     variables = {name: value for name, value in env.without_own(submitted).items() if name not in env.TORCHRUN}
-    # The `late` variables bypass the torchrun that zrun starts, which would read or overwrite them. The rank's
-    # bootstrap sets them, and removes those that are None.
-    late: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
-    late |= _torchrun_variables(spec.torchrun, plan, job)
+    at_boot: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
+    at_boot |= _torchrun_variables(spec.torchrun, plan, job)
     defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
-    late |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
-    late |= json.loads(env.get(env.INHERITED) or "{}")  # what a script had set before zrun restarted it as a job
-    return variables | {env.VARIABLES: json.dumps(late)}, []
+    at_boot |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
+    at_boot |= json.loads(env.get(env.INHERITED) or "{}")  # what a script had set before zrun restarted it as a job
+    return variables | {env.VARIABLES: json.dumps(at_boot)}, []
 
 
 def _torchrun_variables(options: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:

@@ -123,8 +123,8 @@ class LineSplitter:
         are no later than the next marker's and no earlier than `newest`, the previous line's.
         """
         block = ConvertedBlock(newest=newest if newest - at < _CLOCK_SET_BACK_S else at)
-        for begin, end, until in self._stretches(data):
-            block.newest = max(block.newest, min(at, until))
+        for begin, end, printed_by in self._stretches(data):
+            block.newest = max(block.newest, min(at, printed_by))
             stretch = data[begin:end] if end - begin < len(data) else data
             if self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n"):
                 # A message of zrun may begin in the middle of the script's line, and gets a line of its own.
@@ -163,7 +163,15 @@ class LineSplitter:
         return block
 
     def _stretches(self, data: bytes) -> Iterator[tuple[int, int, float]]:
-        """Yield (begin, end, latest timestamp) for each run of unmarked lines and for each line with a marker."""
+        """Yield (begin, end, latest timestamp) for each run of unmarked lines and for each line with a marker.
+
+        A marker carries the time of its writing, and all lines before it are older. With M as a marker from 12:00:
+
+            lines        latest timestamp
+            "a", "b"     12:00
+            M + "c"      12:00
+            "d", "e"     infinity, so `convert` uses the time at which the block was read
+        """
         offset = 0
         if self.cutting:
             # Here and below, `find(...) + 1 or default` is the position after a newline, or the default without one.
@@ -177,11 +185,11 @@ class LineSplitter:
 
             line_start = data.rfind(b"\n", offset, mark_start) + 1 or offset
             mark = mark_at(data, mark_start)
-            until = mark.at if mark is not None else math.inf
+            printed_by = mark.at if mark is not None else math.inf
             if line_start > offset:
-                yield offset, line_start, until
+                yield offset, line_start, printed_by
             offset = data.find(b"\n", mark_start) + 1 or len(data)
-            yield line_start, offset, until
+            yield line_start, offset, printed_by
 
     def _convert_lines(self, data: bytes, redactor: Redactor, block: ConvertedBlock, size: int = PIECE) -> None:
         """Convert complete lines without markers."""

@@ -107,12 +107,20 @@ class Spool:
         return True
 
     def _convert_next(self, *, final: bool) -> bool:
-        """Convert the next block, and return whether there was one. With `final`, a last line needs no newline."""
+        """Convert the next block, and return whether there was one. With `final`, a last line needs no newline.
+
+        The first case that applies decides how much of the pending output is consumed:
+
+            it has a newline                  all complete lines
+            `final`                           everything
+            it is a progress bar (BAR_S)      up to the last carriage return
+            it has reached LONGEST_LINE       everything, and the splitter drops the rest of that line later
+            otherwise                         nothing, until the line is complete
+        """
         data, at = self._read()
         if not data:
             return False
 
-        # Take whole lines if there are any. Otherwise take the last line, a progress bar, or part of an overlong line.
         consumed_bytes = data.rfind(b"\n") + 1
         bar_bytes = 0 if consumed_bytes or final else self._bar_length(data)
         if not consumed_bytes:

@@ -166,7 +166,7 @@ class HeartbeatMonitor:
 
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return the kind of wait for each rank that is suspected of a hang but waits on purpose."""
-        # A dump that the agent has asked for since the last call may have disturbed a waiting rank.
+        # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
         disturbed = self.activity.may_be_dumping(self._waiting_at)
         self._waiting_at = now
 
@@ -177,8 +177,8 @@ class HeartbeatMonitor:
             progress_mark = place_of(worker.heartbeat)
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound)
-            if how := self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed):
-                waits[worker.rank] = how
+            if wait_kind := self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed):
+                waits[worker.rank] = wait_kind
         return waits
 
     # --- requests to the ranks, in the part of each heartbeat block called its control block
@@ -298,7 +298,14 @@ class HeartbeatMonitor:
     ) -> tuple[float, bool]:
         """Return the rank's CPU use and whether it is busy with I/O, including children, which may do the training.
 
-        I/O from before the stall, such as the last step's save, is ignored.
+        `still_s` is the time since the rank's last progress. At most once per WINDOW_S, this updates the `sample`:
+
+            cpu         the cores used since the last update
+            moving      heavy I/O, as in a save; it gives the flag IO_MOVING
+            transfers   any notable output or traffic during a stall
+            active      `transfers`, or a child process that is newer than the stall; it gives the flag ACTIVE
+
+        `moving` needs the whole window to lie within the stall, so that the last step's save does not count.
         """
         elapsed_s = now - sample.window_start_at
         if elapsed_s < WINDOW_S:

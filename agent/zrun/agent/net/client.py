@@ -105,8 +105,8 @@ class CoordinatorClient:
         self._log = log
 
         self._locator = LeaderLocator()
-        # `changed` sets both events. The first wakes `_send`, and the second `wait_for_change`.
         """Chooses which coordinator to try next: the leader, if a response has named it, or else each in turn."""
+        # `changed` sets both events. The first wakes `_send`, and the second `wait_for_change`.
         self._changed = asyncio.Event()
         self._awaited_change = asyncio.Event()
 

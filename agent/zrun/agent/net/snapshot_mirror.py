@@ -168,10 +168,15 @@ class _CopyLimits:
 
 @dataclass(frozen=True, slots=True)
 class _Original:
-    """A snapshot on the source node. `size` is the number of bytes before its header.
+    """A snapshot on the source node.
 
-    In the header, "spans" lists the data's byte ranges as [start, end]. "elsewhere" has the indices of the spans that
-    another node holds too.
+    Its file is laid out as follows, and `copy.seal` is the checksum in the last part:
+
+        data (`size` bytes) | header (`text`, JSON) | SEAL (magic, `size`, the header's length and checksum)
+
+    Suppose that the header has "spans": [[0, 10], [10, 30], [30, 40]] and "elsewhere": [1]. Another node then holds
+    span 1 too, so the mirror copies bytes 0-10 and 30-40, and leaves a hole between them. Its header gains "absent":
+    [1]. That changes the checksum, so "mirror_of" keeps the original's, by which the next sync recognizes the mirror.
     """
 
     copy: PeerSnapshot
@@ -218,36 +223,38 @@ def sync_snapshots(
     Raises OSError, SlowLinkError, or InsufficientMemoryError unless two snapshots of all the source's ranks fit in
     `limit()` bytes.
     """
-    memory = PeerMemory(source.address, source.port, source.key)
+    source_memory = PeerMemory(source.address, source.port, source.key)
     try:
-        newest = _newest_by_rank(memory, source)
-        files = list_snapshot_files(folder)
-        if newest.keys() - files.keys():
+        newest = _newest_by_rank(source_memory, source)
+        local_files = list_snapshot_files(folder)
+        if newest.keys() - local_files.keys():
             return SyncResult(needs_files=True)
 
-        slots = {rank: [files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
-        unmirrored = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
-        candidates = [_read_original(memory, copy) for copy in unmirrored]
+        local_slots = {rank: [local_files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
+        unmirrored = [
+            snapshot for rank, snapshot in newest.items() if snapshot.seal not in map(_original_seal, local_slots[rank])
+        ]
+        candidates = [_read_original(source_memory, snapshot) for snapshot in unmirrored]
         originals = [original for original in candidates if original is not None]
         if newest:
-            _free_other_ranks(files, {*source.ranks, *own})
+            _free_other_ranks(local_files, {*source.ranks, *own})
 
         if originals:
             # The size of each rank's mirror: that of its new snapshot, or else what its slots hold now.
-            sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in slots.items()}
+            sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in local_slots.items()}
             sizes |= {original.copy.rank: original.needed for original in originals}
             # A rank that has no snapshot yet is taken to be like the others.
             limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), limit, source.address)
             limits.check()
             on_copy()
             for original in originals:
-                older_slot = min(slots[original.copy.rank], key=_recency)
-                _copy(memory, original, older_slot, limits)
+                older_slot = min(local_slots[original.copy.rank], key=_recency)
+                _copy(source_memory, original, older_slot, limits)
     finally:
-        memory.close()
+        source_memory.close()
 
     # A step counts only if every rank has a snapshot of that step, and none of them was being overwritten.
-    steps = {copy.step for copy in newest.values()}
+    steps = {snapshot.step for snapshot in newest.values()}
     if len(newest) == len(source.ranks) and len(originals) == len(unmirrored) and len(steps) == 1:
         return SyncResult(steps.pop())
     return SyncResult()
@@ -256,12 +263,12 @@ def sync_snapshots(
 def _newest_by_rank(memory: PeerMemory, source: MirrorSource) -> dict[int, PeerSnapshot]:
     """Return the newest snapshot that each of the source's own ranks has taken in this attempt."""
     newest: dict[int, PeerSnapshot] = {}
-    for copy in memory.copies():
-        if copy.rank not in source.ranks or copy.attempt != source.attempt:
+    for snapshot in memory.copies():
+        if snapshot.rank not in source.ranks or snapshot.attempt != source.attempt:
             continue
-        _, kind = parse_label(copy.name)
-        if kind in SNAPSHOT_SLOTS and (copy.rank not in newest or copy.step >= newest[copy.rank].step):
-            newest[copy.rank] = copy
+        _, kind = parse_label(snapshot.name)
+        if kind in SNAPSHOT_SLOTS and (snapshot.rank not in newest or snapshot.step >= newest[snapshot.rank].step):
+            newest[snapshot.rank] = snapshot
     return newest
 
 
