@@ -230,8 +230,7 @@ class Agent:
         """How long an idle agent waits for the coordinator, counted from its last message at `_heard_at`."""
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
-        self._shares_allocation = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
-        """Whether the Slurm job has other nodes."""
+        self._has_other_slurm_nodes = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
         self._own_env = env.without_own(env.snapshot()) if config.own_env else None
         self._referral = Referral(*config.refer) if config.refer else None
         """Tells nodes that join through `--master-port` where the coordinator listens."""
@@ -246,7 +245,7 @@ class Agent:
         self._link: asyncio.Task[None] | None = None
         """The task that runs the connection to the coordinator."""
         self._exit_reason: str | None = None
-        self._leaving_why = ""
+        self._eviction_notice = ""
         """The reason that a scheduler has given for the SIGTERM, if any."""
         self._idle_since: float | None = None
         self._exit = Exit.DONE
@@ -386,7 +385,7 @@ class Agent:
             if is_requeue_due and not job.idle:
                 _stop_for_requeue(job)
 
-            if self._shares_allocation and holds_requeue(state):
+            if self._has_other_slurm_nodes and holds_requeue(state):
                 job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
             else:
                 job.storage.allow_requeue()
@@ -460,10 +459,10 @@ class Agent:
             return
 
         grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
-        self._leaving_why = self._notices.newest(time.time())
+        self._eviction_notice = self._notices.newest(time.time())
         if self._requeue:
             self._exit = Exit.PREEMPTED
-        self._log.warning("node shutting down", within_s=grace_s, why=self._leaving_why or "TERM")
+        self._log.warning("node shutting down", within_s=grace_s, why=self._eviction_notice or "TERM")
         self._shutdown_deadline = time.monotonic() + grace_s
         self._reachability.reach.begin_leaving()
         self._idle_since = None
@@ -654,7 +653,7 @@ class Agent:
             vitals=self._hardware.add_to(vitals.read(self._gpus, self._health.check())),
             at=time.time(),
             leaving_in_s=left_s,
-            leaving_why=self._leaving_why,
+            leaving_why=self._eviction_notice,
             address=self._reachability.address,
             peer_port=self._reachability.port.port,
             labels=self._labels,

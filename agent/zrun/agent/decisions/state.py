@@ -340,7 +340,7 @@ class AttemptRecord:
                 worker.thread = note
 
             case RankEventKind.SESSION:
-                self._take_session(note)
+                self._take_resume(note)
                 worker.record_restore(note)
             case RankEventKind.WEIGHTS_CHECKED:
                 self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
@@ -379,7 +379,7 @@ class AttemptRecord:
                 worker.stopped_at = int(cast("int", note["step"]))
 
             case RankEventKind.GROUP:
-                self._take_group(worker, note)
+                self._take_process_group(worker, note)
             case RankEventKind.PIPELINE_STAGE:
                 worker.stages.add(int(note.get("index") or 0))
             case RankEventKind.SHARDED_MODULE:
@@ -396,14 +396,14 @@ class AttemptRecord:
             case RankEventKind.BAD_LOSS:
                 self._take_bad_loss(parse_bad_loss(rank, note))
             case RankEventKind.LOSS_COURSE:
-                self._take_course(LossCourse(int(note.get("step") or 0), bool(note.get("finite"))))
+                self._take_loss_course(LossCourse(int(note.get("step") or 0), bool(note.get("finite"))))
             case RankEventKind.HEALTHY_SAVE:
                 save = HealthySave(int(note.get("step") or 0), str(note.get("path")))
-                self._take_course(LossCourse(finite=True, save=save))
+                self._take_loss_course(LossCourse(finite=True, save=save))
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
 
-    def _take_group(self, worker: WorkerRecord, note: RankEvent) -> None:
+    def _take_process_group(self, worker: WorkerRecord, note: RankEvent) -> None:
         code = int(note.get("code") or 0)
         worker.groups.add(code)
         if note.get("whole"):
@@ -420,7 +420,7 @@ class AttemptRecord:
         if is_news(loss, self.bad_losses[-1] if self.bad_losses else None):
             self.bad_losses = [*self.bad_losses[:1], loss]
 
-    def _take_course(self, course: LossCourse) -> None:
+    def _take_loss_course(self, course: LossCourse) -> None:
         """Add to the latest bad loss what has become of the loss since."""
         if self.bad_losses:
             self.bad_losses = [*self.bad_losses[:-1], with_course(self.bad_losses[-1], course)]
@@ -437,7 +437,7 @@ class AttemptRecord:
         if seconds > 0.0:
             self.collective_timeout_s = min(seconds, self.collective_timeout_s or seconds)
 
-    def _take_session(self, note: RankEvent) -> None:
+    def _take_resume(self, note: RankEvent) -> None:
         """Record where the training has resumed, from the first rank that says so, and how long it is."""
         if self.resumed_step is None:
             self.resumed_step = int(note.get("resumed_step") or 0)

@@ -97,7 +97,7 @@ class HeartbeatMonitor:
             self.add_rank(rank, heartbeat_path(shm_dir, rank), now)
 
         self._clock = StallTolerantClock(now)
-        self._waits = WaitShares()
+        self._wait_shares = WaitShares()
         self._steps = steps
         self.stack_activity = StackActivity()
         self.activity = Activity()
@@ -115,7 +115,7 @@ class HeartbeatMonitor:
     def read(self) -> dict[int, HeartbeatState]:
         heartbeats = {rank: reader.read() for rank, reader in self._readers.items()}
         # Each reading is also a sample of how much of its time a rank waits in collectives.
-        self._waits.record(heartbeats)
+        self._wait_shares.record(heartbeats)
         # `_steps` adds the steps that were recognized in the ranks' printed lines.
         return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
 
@@ -290,7 +290,7 @@ class HeartbeatMonitor:
             flags=flags,
             stopped_s=sample.stopped_s,
             meeting=Flag.MEETING in heartbeat.flags,
-            wait_share=self._waits.fraction(worker.rank),
+            wait_share=self._wait_shares.fraction(worker.rank),
         )
 
     def _measure_usage(
