@@ -26,6 +26,12 @@ class StreamPass:
     In a resume, the cursor seeks to just before the plan's start if it can. The first `read` then drops the batches up
     to that start. A stream shows its end only when it is read, so `has_next` fetches one batch ahead and keeps it.
 
+    A resume with `plan.start` = 100 takes one of three courses:
+
+        the seek succeeds                       one batch, number 99, is read and dropped
+        it fails                                batches 0 to 99 are read and dropped
+        it fails, and the order has changed     dropping may end early, and the next batch then counts as number 100
+
     The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
     """
 
@@ -87,7 +93,7 @@ class StreamPass:
 
     def _iterate(self) -> None:
         self._batches = iter(self._loader)
-        # False, because a stream does not draw the order of its whole epoch in advance.
+        # The argument says whether the whole epoch's order has been drawn in advance, which a stream never does.
         self._plan.on_order(False)
 
     def read(self) -> Any:

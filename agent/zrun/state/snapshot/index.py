@@ -8,8 +8,12 @@ is another node's copy of a slot. A slot's header describes its shards thus:
     absent           in a mirror, the indices of the blocks that were left out
     equal_on         (ranks, indices) for blocks that ranks on other hosts have too
 
-A snapshot needs every rank's slot. A mirror may lack shards that a replica on another node stores; they are taken
-from there.
+A snapshot needs every rank's slot. Take a DDP weight `w`, with ranks 0 and 1 on a node that is lost, and ranks 2 and 3
+on a node that has their mirrors. `SnapshotIndex.part` finds rank 1's `w` thus:
+
+1. Rank 1's mirror lists `w` as shared, with the holder 0.
+2. Rank 0's mirror has a block for `w`. It is absent, but equal on ranks 0 to 3.
+3. Rank 2's slot has that block with the same digest, so the bytes are read from there.
 """
 
 from bisect import bisect
@@ -75,7 +79,7 @@ class StoredShard(NamedTuple):
 
 @dataclass(frozen=True)
 class RankSnapshot:
-    """One rank's contribution to a snapshot. A shard without a file is absent from this copy."""
+    """One rank's header and shards: from `of`, those in its slot, and from `SnapshotIndex.part`, all of them."""
 
     header: SlotHeader
     shards: list[StoredShard]
@@ -174,24 +178,24 @@ class SnapshotIndex:
 def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     """Index the snapshots of `job` on this node. `places` has the paths of each rank's slots."""
     by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = {}
-    memory = SnapshotIndex()
+    snapshot_index = SnapshotIndex()
     for rank, paths in places.items():
-        for kind, slot in zip(SNAPSHOT_SLOTS, paths, strict=True):
-            sealed = read_sealed(slot)
+        for slot_name, slot_path in zip(SNAPSHOT_SLOTS, paths, strict=True):
+            sealed = read_sealed(slot_path)
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
                 continue
 
-            file = label(rank, kind)
-            memory.files[file] = slot
+            file = label(rank, slot_name)
+            snapshot_index.files[file] = slot_path
             key = SnapshotKey(int(header["attempt"]), int(header["step"]))
             by_rank.setdefault(key, {})[rank] = RankSnapshot.of(header, file, sealed.seal)
-            memory.worlds[key] = int(header["world_size"])
+            snapshot_index.worlds[key] = int(header["world_size"])
             if header.get("absent"):
-                memory.sparse.add((key, rank))
+                snapshot_index.sparse.add((key, rank))
             else:
-                memory.sparse.discard((key, rank))
-    memory.by_rank.update(by_rank)
-    return memory
+                snapshot_index.sparse.discard((key, rank))
+    snapshot_index.by_rank.update(by_rank)
+    return snapshot_index
 
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:

@@ -116,17 +116,26 @@ class GatheredSnapshot:
 
 
 def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex) -> GatheredSnapshot | str:
-    """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete."""
+    """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete.
+
+    It plans as a save does, but writes nothing. Say that 2 ranks restore a snapshot of 4 old ranks:
+
+    1. Rank 0 reads the headers of old ranks 0 and 2, and rank 1 those of 1 and 3. These are its `parts.own`, and the
+       lists below have one item for each.
+    2. `compare_parts` picks one old rank among those with equal shards. A plan's `writes` maps the index of each shard
+       for which that old rank was picked to its name in the manifest.
+    3. The `collect_` functions send those shards' metadata, and the state that is not tensors, to rank 0.
+    4. `announce` runs its function on rank 0 alone, and gives the resulting manifest to all.
+    """
     if key not in index.worlds:
         return "no node holds it"
 
-    # The old ranks are divided among the present ones. `parts.own` has the old ranks that this rank answers for.
     parts = Parts(consensus, index.worlds[key])
     problem = None
     own_parts: dict[int, RankSnapshot] = {}
     try:
         own_parts = {rank: index.part(key, rank) for rank in parts.own}
-        described = [[shard.metadata for shard in part.shards] for part in own_parts.values()]
+        metadata_by_part = [[shard.metadata for shard in part.shards] for part in own_parts.values()]
         digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own_parts.values()]
         values = [part.header["values"] for part in own_parts.values()]
         base_manifest = bare_manifest(key, own_parts[0].header, parts.count) if 0 in own_parts else None
@@ -136,17 +145,16 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         return failed[min(failed)]
 
     try:
-        # As in a save: choose one holder among equal shards, and let rank 0 build the manifest and send it to all.
-        plans = compare_parts(parts, described, lambda _: digests, FEW_WRITERS)
-        stored = [
+        plans = compare_parts(parts, metadata_by_part, lambda _: digests, FEW_WRITERS)
+        picked_shards = [
             [
                 shard_metadata
                 for index, name in plan.writes.items()
                 if (shard_metadata := stored_as(shards[index], name))
             ]
-            for shards, plan in zip(described, plans, strict=True)
+            for shards, plan in zip(metadata_by_part, plans, strict=True)
         ]
-        get_catalog = collect_catalog(parts, stored)
+        get_catalog = collect_catalog(parts, picked_shards)
         get_values = collect_values(parts, values, base_manifest.strategy if base_manifest else "")
         manifest_json = parts.announce(
             lambda: (
@@ -160,7 +168,12 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
 
 
 class SnapshotReader(CheckpointReader):
-    """Reads a snapshot from local and remote memory for one rank."""
+    """Reads a snapshot from local and remote memory for one rank.
+
+    The base class does the reading, and all members below override its own. It calls `_hold` on entering `with`. For
+    each wanted shard, it asks `_chunks` for the stored byte ranges, and `_opened` for their files. Its own `_chunks`
+    looks up the pieces in the catalog, and calls `_locate` to turn each into a byte range.
+    """
 
     def __init__(self, snapshot: AssembledSnapshot | GatheredSnapshot, rank: int, world_size: int) -> None:
         super().__init__(Path("memory"), snapshot.manifest, rank, world_size)

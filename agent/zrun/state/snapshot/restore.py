@@ -126,12 +126,19 @@ class SnapshotRestorer:
     ) -> list[tuple[SnapshotKey, bool]]:
         """Return the eligible snapshots, newest first, each with whether it is local for every rank.
 
-        Every rank reports four things to all others, so that all make the same choice:
+        Every rank reports a list of four things to all others, so that all make the same choice:
 
-            offered      the snapshots that are complete for its node, in that node's own memory
+            offered      the keys of the snapshots that are complete for its node, in that node's own memory
             refused      the step and the reason of the newest one that is not
             disk         from rank 0 only: the result of `_survey_disk`, or an "error"
-            scattered    the snapshots that might be assembled from all nodes
+            scattered    the keys of the snapshots that might be assembled from all nodes
+
+        The reports travel as JSON, so a key arrives as a list. With a checkpoint of step 100, a snapshot is eligible:
+
+            if every rank offers it    from step 100 on
+            if it is only scattered    from step 101 on, or if that checkpoint was written from this very snapshot
+
+        It never is once a later attempt has resumed from an earlier step (`overtaken_by`).
         """
         disk: dict[str, Any] = {}
         if self._consensus.rank == 0:
@@ -141,11 +148,11 @@ class SnapshotRestorer:
                 disk = {"error": str(error)}
 
         own_report = [offered, refused[:1], disk, self._scattered(memory)]
-        # `distinct` exchanges the reports, and returns each different one once, with the ranks that sent it.
+        # `distinct` exchanges the reports, and returns each different one once, with the lowest rank that sent it.
         reports = [report for report, _ in self._consensus.distinct(own_report)]
         _, _, disk, _ = reports[0]  # rank 0's
         if "error" in disk:
-            if any(local or remote for local, _, _, remote in reports):
+            if any(offered_keys or scattered_keys for offered_keys, _, _, scattered_keys in reports):
                 raise UnreadableError(f"{directory} could not be read: {disk['error']}")
             return []
         self._has_checkpoint = disk["newest"] is not None
@@ -153,15 +160,14 @@ class SnapshotRestorer:
         resumed_steps = {int(attempt): step for attempt, step in disk["claims"]}
 
         local_everywhere = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
-        # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
-        # It wins against its own copy, because memory is faster to read.
+        # At an equal step the checkpoint may be newer, because the script may have saved again after its loop.
         scattered = {SnapshotKey(*key) for *_, keys in reports for key in keys}
-        newer = {key for key in scattered if key.step > checkpoint_step or list(key) == disk["written"]}
-        distributed = sorted(newer.difference(local_everywhere), key=lambda key: key.age)[:_MAX_ASSEMBLED]
+        ahead_of_disk = {key for key in scattered if key.step > checkpoint_step or list(key) == disk["written"]}
+        to_assemble = sorted(ahead_of_disk.difference(local_everywhere), key=lambda key: key.age)[:_MAX_ASSEMBLED]
 
         chosen = [
             (key, key in local_everywhere)
-            for key in (*local_everywhere, *distributed)
+            for key in (*local_everywhere, *to_assemble)
             if key.step >= checkpoint_step and overtaken_by(key.attempt, key.step, resumed_steps) is None
         ]
         self._incomplete = [
@@ -207,17 +213,21 @@ class SnapshotRestorer:
     def _try_load(
         self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any], allowed: Collection[str]
     ) -> str | None:
-        """Load a snapshot. Return None, or the same failure reason on every rank."""
+        """Load a snapshot. Return None, or the same failure reason on every rank.
+
+        The ranks exchange their failures twice: after checking that the snapshot fits the model, when nothing has been
+        changed yet, and after loading it.
+        """
         self._load_has_raised = False
-        failure = _manifest_problem(snapshot)
+        own_failure = _manifest_problem(snapshot)
         try:
-            if failure is None and not isinstance(snapshot, str):
+            if own_failure is None and not isinstance(snapshot, str):
                 mismatches = find_differences(train_state.layout(), fingerprint, snapshot.manifest, frozenset())
-                failure = "; ".join(mismatch.text for mismatch in mismatches) or None
+                own_failure = "; ".join(mismatch.text for mismatch in mismatches) or None
         except CheckpointError as error:
-            failure = str(error)
-        if (reason := self._gather_failures(failure)) is not None or isinstance(snapshot, str):
-            return reason
+            own_failure = str(error)
+        if (all_failures := self._gather_failures(own_failure)) is not None or isinstance(snapshot, str):
+            return all_failures
 
         self.overwritten = True
         # The reader adds to this list the omitted frozen tensors that it cannot find, instead of raising.
@@ -229,15 +239,15 @@ class SnapshotRestorer:
                 train_state.load(source)
                 searched_places = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
-            failure = message_of(error) or type(error).__name__
+            own_failure = message_of(error) or type(error).__name__
             self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
 
-        if (reason := self._gather_failures(failure)) is None:
-            saved = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
-            check_frozen(self._consensus, allowed, self._warn, saved, lacking)
+        if (all_failures := self._gather_failures(own_failure)) is None:
+            origin = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
+            check_frozen(self._consensus, allowed, self._warn, origin, lacking)
         else:
             self._load_has_raised = self._consensus.on_any_rank(self._load_has_raised)
-        return reason
+        return all_failures
 
     def _reader(self, snapshot: Snapshot) -> SnapshotReader:
         return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)

@@ -89,7 +89,15 @@ class _Share:
 
 
 class Snapshots:
-    """One rank's two slots. `take` writes the first, and `confirm` swaps them once all ranks have sealed it.
+    """One rank's two slots, of which `_slots[0]` is always the one to write.
+
+    MemoryTier drives it. With the slots [A, B], and step 10 in B:
+
+    1. `take` copies step 20 into A, and seals it. That snapshot is now `pending`.
+    2. If step 20 is also saved to disk, `lend` lets the save read A in place of a copy of its own.
+    3. When the next snapshot is due, the caller checks with `lent` that no save reads the slot to be written.
+    4. If every rank has sealed step 20, `confirm` makes the order [B, A], and the next `take` overwrites step 10.
+       Otherwise it overwrites A again, and step 10 stays.
 
     `paths` has the slots of each rank on this node. `resumed` is the step that this attempt resumed from.
     """
@@ -101,7 +109,6 @@ class Snapshots:
         self._threads = threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         """The neighbours, and the ranks of other nodes that run on the same host."""
-        # The first slot is written next.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
         self._slots = [Slot(path, [sibling for own in paths.values() for sibling in own]) for path in ordered]
         self._sealing = BackgroundTask("zrun-snapshot")
@@ -221,7 +228,7 @@ class Snapshots:
 
         def digests() -> dict[int, str]:
             snapshot.finished.wait()
-            return {snapshot.indices[index]: digest for index, digest in slot.digests.items()}
+            return {snapshot.indices[position]: digest for position, digest in slot.digests.items()}
 
         self._lent = slot
         self._in_use = in_use
@@ -324,43 +331,45 @@ def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int], hos
         ],
     }
     if remote := _on_other_hosts([state.replicas.equal[index] for index in indices], host_ranks):
-        described["elsewhere"] = sorted(index for held in remote.values() for index in held)
-        described["equal_on"] = [[ranks.packed, held] for ranks, held in remote.items()]
+        described["elsewhere"] = sorted(position for positions in remote.values() for position in positions)
+        described["equal_on"] = [[ranks.packed, positions] for ranks, positions in remote.items()]
     return _Share(state.replicas, indices, sum(state.shards[index].bytes for index in indices), described)
 
 
 def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
-    """The indices of the shards with a replica on another host, by replica group."""
+    """The positions of the shards with a replica on another host, by replica group."""
     groups: dict[Ranks, list[int]] = {}
-    for index, ranks in enumerate(equal):
-        groups.setdefault(ranks, []).append(index)
-    return {ranks: indices for ranks, indices in groups.items() if not host_ranks.issuperset(ranks)}
+    for position, ranks in enumerate(equal):
+        groups.setdefault(ranks, []).append(position)
+    return {ranks: positions for ranks, positions in groups.items() if not host_ranks.issuperset(ranks)}
 
 
 def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list[int]:
-    """The rank that stores each shard. All members of a replica group compute the same split.
+    """Return, for each shard of the rank `own`, the rank of this node whose slot stores it.
 
-    A shard stays with the rank that writes it to checkpoints, if that rank is on this node.
+    By index, `replicas.equal` has the ranks with the same content, and `replicas.writers` those of them that write it
+    to checkpoints. All ranks with the same content compute the same split:
 
-    The other shards go, largest first, to whichever of their holders on this node has the fewest bytes so far.
+    1. A shard with a writer on this node goes to that writer, so that a save can read it from the snapshot.
+    2. The others go, largest first, to whichever equal rank on this node has the fewest bytes so far.
     """
     shards = state.shards
     writers_on_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
     writers = [writers_on_node[ranks] for ranks in state.replicas.writers]
 
     holders = [0] * len(shards)
-    loads: dict[Ranks, dict[int, int]] = {}
+    bytes_by_group: dict[Ranks, dict[int, int]] = {}
     for index in sorted(
         range(len(shards)), key=lambda index: (not writers[index], -shards[index].bytes, shards[index].name)
     ):
         group = state.replicas.equal[index]
-        if group not in loads:
-            loads[group] = {rank: 0 for rank in group if rank in neighbours}
-        load = loads[group]
-        chosen = writers[index] or [min(load, key=load.__getitem__)]
-        holders[index] = own if own in chosen else chosen[0]
-        for rank in chosen:
-            load[rank] += shards[index].bytes
+        if group not in bytes_by_group:
+            bytes_by_group[group] = {rank: 0 for rank in group if rank in neighbours}
+        bytes_by_rank = bytes_by_group[group]
+        storing_ranks = writers[index] or [min(bytes_by_rank, key=bytes_by_rank.__getitem__)]
+        holders[index] = own if own in storing_ranks else storing_ranks[0]
+        for rank in storing_ranks:
+            bytes_by_rank[rank] += shards[index].bytes
     return holders
 
 

@@ -86,14 +86,22 @@ def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
 
 
 def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[Family], list[list[int]]]:
-    """Return the families, and for each rank the unit of each of its shards. Equal patterns should be one object."""
+    """Return the families, and for each rank the unit of each of its shards.
+
+    Both arguments have one result of `condense` per rank. Patterns are grouped by identity, so equal ones should be one
+    object. Ranks differ in their patterns if they hold different tensors, as two pipeline stages do:
+
+        tensor    in pattern 0    in pattern 1    signature, the flattened (pattern, class) pairs
+        q, k      class 0         absent          [0, 0]
+        embed     class 1         class 0         [0, 1, 1, 0]
+
+    Equal signatures make a family. So the first stage has the units {k, q} and {embed}, and the second only {embed}.
+    """
     ranks_by_pattern: dict[int, list[int]] = {}
     for rank, pattern in enumerate(patterns):
         ranks_by_pattern.setdefault(id(pattern), []).append(rank)
     rank_groups = list(ranks_by_pattern.values())
 
-    # A tensor's signature lists its pattern and class numbers in turn. Equal signatures make a family.
-    # For example, [0, 2, 1, 3] is a tensor of class 2 in pattern 0, and of class 3 in pattern 1.
     signatures: dict[str, list[int]] = {}
     for pattern_number, group in enumerate(rank_groups):
         shard_names, shard_classes, _ = patterns[group[0]]
@@ -103,8 +111,9 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
     for name in sorted(signatures):
         names_by_signature.setdefault(tuple(signatures[name]), []).append(name)
 
-    # Each (pattern, class) of a signature makes all ranks with that pattern holders. Units are numbered per pattern.
+    # Each pair in a signature makes all ranks with that pattern holders of the family.
     families: list[Family] = []
+    # For each pattern, the number of each unit, by (family number, class number).
     units: list[dict[tuple[int, int], int]] = [{} for _ in rank_groups]
     for signature, members in names_by_signature.items():
         holders: list[Holder] = []

@@ -77,8 +77,13 @@ class _Rivals:
 class Judge:
     """Rank 0's side. Call the methods in order; each takes and returns one item per rank.
 
-    Ranks answer for a unit (see families.py) at a time: first with one digest of all its shards, and only if those
-    differ between ranks with the digest of each, in the order of their names.
+    `patterns` and `places` are each rank's shard names and offsets, in the condensed form of families.py. Say that
+    unit 0 of ranks 0 and 1 has the tensors `a` and `b`, and that their `b` differs:
+
+    1. `shared` returns [[0], [0]], which asks both ranks for one digest of the whole unit.
+    2. `disputed` gets [{"0": "x"}, {"0": "y"}]. They differ, so [[0], [0]] now asks for a digest of each shard.
+    3. `verdicts` gets [{"0": ["a1", "b1"]}, {"0": ["a1", "b2"]}], in the order of the names. It gives `a` the role
+       _COMMON on both ranks, and `b` _COMMON on rank 0 and _OWN on rank 1.
     """
 
     def __init__(self, patterns: Sequence[Any], places: Sequence[Any]) -> None:
@@ -126,10 +131,10 @@ class Judge:
             for column in columns:
                 # Number the digests as they first appear: ("a", "a", "b") becomes (0, 0, 1).
                 numbers: dict[str, int] = {}
-                contents = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
+                grouping = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
                 by_tensor.append(
-                    verdicts_by_grouping.get(contents)
-                    or verdicts_by_grouping.setdefault(contents, _judge(rivals, contents))
+                    verdicts_by_grouping.get(grouping)
+                    or verdicts_by_grouping.setdefault(grouping, _judge(rivals, grouping))
                 )
 
             if len(verdicts_by_grouping) == 1:
@@ -149,22 +154,22 @@ class Judge:
 
 def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
     """The verdict for each holder. `contents` is equal for equal shards, and 0 for the lowest holder's."""
-    ranks: dict[int, list[int]] = {}
-    for holder, content in zip(rivals.holders, contents, strict=True):
+    ranks_by_content: dict[int, list[int]] = {}
+    for holder, content_number in zip(rivals.holders, contents, strict=True):
         if holder.tag != Replication.FIRST:
-            ranks.setdefault(content, []).append(holder.piece.rank)
-    packed = {content: pack_ranks(group) for content, group in ranks.items()}
+            ranks_by_content.setdefault(content_number, []).append(holder.piece.rank)
+    packed = {content_number: pack_ranks(group) for content_number, group in ranks_by_content.items()}
 
     verdicts: list[Verdict] = []
-    for holder, content in zip(rivals.holders, contents, strict=True):
-        role = _OWN if content or not rivals.primary else _COMMON
+    for holder, content_number in zip(rivals.holders, contents, strict=True):
+        role = _OWN if content_number or not rivals.primary else _COMMON
         is_lowest = not verdicts
         if holder.tag == Replication.FIRST:
             if role == _COMMON and not is_lowest:
                 role = _DROPPED
             verdicts.append([role, pack_ranks([holder.piece.rank]), []])
         else:
-            verdicts.append([role, packed[content], list(packed.values()) if is_lowest else []])
+            verdicts.append([role, packed[content_number], list(packed.values()) if is_lowest else []])
     return verdicts
 
 
@@ -186,20 +191,22 @@ def assign(
 
     # Many shards share one verdict, whose ranks are unpacked only once.
     distinct_verdicts = {id(verdict): verdict for verdict in verdicts}
-    resolved = {key: (ranks_of(verdict[1]), [*map(ranks_of, verdict[2])]) for key, verdict in distinct_verdicts.items()}
-    equal = [resolved[id(verdict)][0] for verdict in verdicts]
+    equal_and_groups = {
+        key: (ranks_of(verdict[1]), [*map(ranks_of, verdict[2])]) for key, verdict in distinct_verdicts.items()
+    }
+    equal = [equal_and_groups[id(verdict)][0] for verdict in verdicts]
 
     writers: list[tuple[int, ...]] = [()] * len(shards)
     writes: dict[int, str] = {}
-    common: dict[Ranks, list[int]] = {}
+    common_shards_by_group: dict[Ranks, list[int]] = {}
     for index, (role, _, _) in enumerate(verdicts):
         if role == _OWN:
             writers[index] = equal[index]
             writes[index] = per_rank_name(shards[index].name, rank)
         elif role == _COMMON:
-            common.setdefault(equal[index], []).append(index)
+            common_shards_by_group.setdefault(equal[index], []).append(index)
 
-    for group, indices in common.items():
+    for group, indices in common_shards_by_group.items():
         sizes = {index: shards[index].bytes for index in indices}
         candidates = [member for member in preferred or () if member in group] or group
         writer_count = min(len(candidates), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
@@ -212,4 +219,4 @@ def assign(
             writers[index] = (writer,)
             if writer == rank:
                 writes[index] = shards[index].name
-    return Comparison([resolved[id(verdict)][1] for verdict in verdicts], equal, writes, writers)
+    return Comparison([equal_and_groups[id(verdict)][1] for verdict in verdicts], equal, writes, writers)

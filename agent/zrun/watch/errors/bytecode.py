@@ -235,6 +235,20 @@ class FlowAnalysis:
 
     It walks the instructions from a handler onwards, along all branches. A path is an instruction's index (`number`),
     together with `how`, which says whether the exception is still `error` or may have been replaced.
+
+    Python compiles the two kinds of handler that test something roughly thus:
+
+        except ValueError: BODY                   with MANAGER: ...
+
+        PUSH_EXC_INFO                             PUSH_EXC_INFO
+        LOAD_GLOBAL ValueError                    WITH_EXCEPT_START    calls `__exit__`
+        CHECK_EXC_MATCH                           jump if true         to a POP_EXCEPT
+        jump if false    to the next clause       RERAISE
+        BODY
+        POP_EXCEPT       the exception is gone
+
+    So the instruction before CHECK_EXC_MATCH ends the clause's types, and the one before WITH_EXCEPT_START begins the
+    handler. After the jump comes the clause's body, or the path on which `__exit__` has suppressed nothing.
     """
 
     def __init__(self, code: CodeType, names: Names, error: BaseException) -> None:

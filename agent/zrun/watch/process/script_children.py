@@ -1,8 +1,15 @@
 """Detects a script that trains in child processes (mp.spawn, multiprocessing, a nested launcher), and stops them.
 
 The script's own hang detection is suspended while they run. Those that join a process group become ranks
-(worker/spawned), and any others cause a warning. The workers that multiprocessing starts are registered by
-spawned/starts.py. Any other child is recognized from /proc.
+(worker/spawned), and any others cause a warning.
+
+A *trainer* is a child that trains in the script's place. Whether a child counts as one depends on its origin:
+
+    started by             known from                                  is a trainer
+    mp.spawn               `workers`, which spawned/starts.py fills    always
+    multiprocessing        `workers` too                               once any worker has taken a step, or as below
+    anything else          a search in /proc                           if it seems to train (`_training_children`)
+    Lightning's launcher   `added_ranks`, from spawned/lightning.py    never, since it trains beside the script
 
 The rank tells the agent through three flags in its heartbeat:
 
@@ -79,10 +86,12 @@ def has_group_or_session(rank: RankContext) -> bool:
 
 
 class ScriptChildren:
-    """Looks for training children once a second, and suspends the rank's hang detection while there are any.
+    """Looks for trainers once a second, and suspends the rank's hang detection while there are any.
 
-    It does so only in a rank that does not train itself. `have_stepped` tells whether any of the registered workers has
-    taken a step.
+    It does so only in a rank that does not train itself. `have_stepped` tells whether any of `workers` has stepped.
+
+    The watcher thread calls `poll` and `poll_wait` every 50 ms. The training thread calls them too, with `at_boundary`,
+    when a step or phase ends. Those calls are ignored.
     """
 
     def __init__(self, rank: RankContext, have_stepped: Callable[[], bool]) -> None:
@@ -97,7 +106,7 @@ class ScriptChildren:
 
     def poll(self, at_boundary: bool) -> None:
         newest = next(iter(workers[-1:]), None)
-        # This runs only on the watcher thread: once per interval, and at once if a new worker has been registered.
+        # Look once per interval, and at once if a new worker has been registered.
         if at_boundary or (time.monotonic() < self._next_look and newest is self._newest_worker):
             return
 
@@ -161,17 +170,23 @@ class Termination:
         self._signalled: set[Proc] | None = None
 
     def terminate(self) -> None:
-        """Signal the training children. The signal handler and the watcher thread both call this."""
+        """Signal the children, as the first matching case says. The signal handler and the watcher both call this.
+
+        The cases are:
+
+            zrun has taken over a launcher that the script ran      nobody: that is a job with a stop of its own
+            the script is rank 0 of its children (`has_own_peers`)  all living workers and other trainers
+            the script trains itself                                nobody: its children are only helpers
+            otherwise                                               all living workers and other trainers
+        """
         with self._lock, self._guard:
             if self._signalled is not None:
                 return
             self._signalled = set()
-            # `command` follows the launches that zrun has taken over from this script. `has_own_peers` means that the
-            # script is rank 0 of a group with its children, so they train although it does too.
             command = self._rank.command
             is_launching = command is not None and (command.has_launched() or command.running())
             has_trainers = self._rank.has_own_peers or not _trains_itself(self._rank)
-            if has_trainers and not is_launching:  # a launch is a job, which is stopped as one
+            if has_trainers and not is_launching:
                 self._signalled = {*(worker.proc for worker in living_workers()), *_training_children()}
             for proc in self._signalled:
                 syscalls.send(proc.pid, signal.SIGTERM, proc.started)
@@ -181,9 +196,10 @@ class Termination:
 
 
 def _trains_itself(rank: RankContext) -> bool:
+    """Whether this process trains. Without a heartbeat it is unmonitored, and True leaves its children alone."""
     if rank.heartbeat is None or has_group_or_session(rank):
         return True
-    # A script may try out its model before it spawns the workers.
+    # Completed steps show training, unless the script now waits in mp.spawn: then it had only tried out its model.
     return bool(rank.heartbeat.completed()) and not (workers and _TORCH_JOIN in _main_thread_calls())
 
 

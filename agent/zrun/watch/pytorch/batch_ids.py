@@ -133,7 +133,10 @@ class ReceivedBatches:
 
     @contextmanager
     def dropping(self) -> Iterator[None]:
-        """Surround reads that bypass the script's wrappers, and so say nothing about how far those read ahead."""
+        """Have the batches that the block reads ignored, by collecting them in a list that is thrown away.
+
+        It is for reads that bypass the script's wrappers, and so say nothing about how far those read ahead.
+        """
         self.for_all_ranks = []
         try:
             yield
@@ -209,7 +212,13 @@ class ReceivedBatches:
 class BatchNamer:
     """Follows the iterators that the training thread reads, and passes their batches to `ReceivedBatches`.
 
-    It is a listener of steps/reads.py.
+    steps/reads.py calls it in each `next(iterator)`, with a `record` of the pass:
+
+    1. `read` runs up to its `yield`. With workers, `record.in_workers` has their outstanding requests, so the awaited
+       batch's `record.indices` are known already, and it is shown.
+    2. torch takes indices from the sampler, and `request` is called. Without workers, the batch is shown only now.
+    3. torch loads or receives the batch, and the `yield` returns (batch, exception). A stream's batch is named now.
+    4. `_end` shows what the script gets, which behind a prefetcher is an earlier batch.
     """
 
     def __init__(self, observers: Observers) -> None:
@@ -268,17 +277,17 @@ class BatchNamer:
 
     def _end(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and pass those on."""
-        received = self._received
-        if received.for_all_ranks is not None:
+        received_batches = self._received
+        if received_batches.for_all_ranks is not None:
             if self._reading is not None:
-                received.for_all_ranks.append(self._reading)
+                received_batches.for_all_ranks.append(self._reading)
             return
         # `parts` holds each listener's own state for the pass, under that state's class.
         if ReadAhead not in record.parts:
             if self._reading is None and record.indices is None:
                 self._rank.show_batch(None)
                 return
-            record.parts[ReadAhead] = ReadAhead(received.name_pass(iterator._dataset))  # noqa: SLF001
+            record.parts[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
 
         read_ahead = record.parts[ReadAhead]
         training = not (record.is_evaluation or self._rank.rereading)
@@ -287,8 +296,8 @@ class BatchNamer:
         if not training and read_ahead.ahead is None:
             read_ahead.ahead = 0  # an evaluation's computations cannot be seen
 
-        handed_out = read_ahead.received(self._reading, received.computed())
-        received.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)
+        handed_out = read_ahead.received(self._reading, received_batches.computed())
+        received_batches.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)
         if ends_pass and training:
             for listener in self._training.epoch_listeners:
                 listener()

@@ -82,7 +82,17 @@ class _Trained:
 
 
 class LoaderRoles:
-    """Follows a rank's loaders. Call `before_read` and `after_read` around each read, and ask `role_of` at any time."""
+    """Follows a rank's loaders. Call `before_read` and `after_read` around each read, and ask `role_of` at any time.
+
+    A round is judged only at the next read. For a plain loop over a new loader:
+
+    1. `begin_pass` returns a PassEvidence, which the caller keeps and passes back as `current`. The role is UNKNOWN.
+    2. After the first batch, `after_read` puts the pass into `_round`. The script then trains on that batch.
+    3. Before the second batch, `before_read` sees that `_work` has grown. The pass was alone in its round, so its role
+       becomes TRAINING, and `_trained` remembers the loader under its source, with a lead of 1.
+    4. The loader's next pass is TRAINING from the start, for as long as it has read fewer batches than that lead.
+       Beyond that, the script must have trained on it again.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._training = training_of(rank)

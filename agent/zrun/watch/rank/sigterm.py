@@ -16,6 +16,9 @@ flag. zrun saves nothing more, so the job resumes from the stop step whatever th
 A *warning* is a signal such as SIGUSR1, which Slurm sends to the tasks of srun before their time limit. The script's
 handlers for warnings wait for the save in the same way (`_Warnings`).
 
+The agent has two kinds of request: STOP means "save at a step, then exit", and END announces its SIGTERM. The rank's
+flag STOPS_AT_STEP says that zrun can save for it, and STOPPED_SAFE that it has obeyed a STOP.
+
 Python handlers do not run during a collective, so the watcher thread also reads signals from a wakeup pipe.
 
 The agent signals only the rank. If the script trains in child processes, the rank passes the agent's SIGTERM on to
@@ -190,6 +193,13 @@ class _Warnings:
 
     While zrun saves for the script, Slurm's signal is held, and `hand_over` repeats it. Otherwise the handler runs at
     once, and a flag keeps the agent from sending the signal again. If no stop follows, both are undone.
+
+    While zrun saves for the script, a SIGUSR1 goes like this:
+
+    1. On the main thread, `_HeldHandler` calls `hold`. On the watcher thread, `look` raises the flag WARNED.
+    2. If the agent requests a stop within _STOP_FOLLOWS_S, this class does nothing more.
+    3. Otherwise `look` lowers the flag, moves the signal from `_held` to `_released`, and sends it again. This time
+       `hold` returns False, so the script's handler runs.
     """
 
     def __init__(self, rank: RankContext) -> None:

@@ -280,11 +280,14 @@ class Training:
     def _save(self, saver: Saver, request: StopKind, *, last: bool) -> bool:
         """Let one saver save. Return True if it has served the request, and False to ask it again after the next step.
 
-        Normally, only a postponed save gives False. The first saver of a stop has more cases:
+        A saver answers SAVED, NOT_SAVED (none was due, or it has failed) or POSTPONED (this step cannot be resumed
+        from). Normally, only POSTPONED gives False. The first saver of a stop may also ask for more steps:
 
-            it has postponed, and no step is reported yet    False
-            it has saved or failed, and wants no more steps  True
-            it wants another step (`delays_stop`)            False, until some rank has no time left for a step
+            step 10   POSTPONED                  False, and the agent is told nothing yet
+            step 11   SAVED, and `delays_stop`   False, and the agent is told that the rank stops at 11
+            step 12   SAVED                      True, and the agent is told 12 instead
+
+        Step 11 would have given True if any rank had lacked the time for another step.
         """
         self._is_saving = True
         try:

@@ -1,5 +1,8 @@
 """Makes a rank the host of the user's command, because nobody can tell in advance whether that will train or launch.
 
+A *launch* is a call of a launcher, such as torchrun, that zrun takes over and runs as a separate job. So with
+`zrun python sweep.py`, "this job" has one rank that runs sweep.py, and each torchrun that it calls is another job.
+
 The command runs as any rank's script does. If it never reaches a launcher, that is all. From its first launch on, this
 job only holds the command: it looks for no hangs, restarts nothing, passes signals on, and outlives the launches' jobs.
 
@@ -142,7 +145,8 @@ class Host:
         """Return this node's place and the address that the command's launchers may use, or None on a single node."""
         if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
             return None
-        # A job with torchrun's variables has its store on that port. The kernel gives out every other one in turn.
+        # If the script keeps torchrun's variables, this job's own store occupies MASTER_PORT, so the launches need
+        # another port. They get the one 2 higher, since the kernel hands out ports in steps of two.
         port = int(env.get("MASTER_PORT")) + (2 if self._description.get("variables") is None else 0)
         return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
 
@@ -227,11 +231,12 @@ class Host:
         rank = self._rank
         rank.raise_flag(Flag.REPLACED)
         self._awaits_launch = True
-        received: list[int] = []
+        received_signals: list[int] = []
 
         def pass_on(number: int) -> None:
-            received.append(number)
-            # Any other SIGTERM is a scheduler's, which the agent answers with its own.
+            received_signals.append(number)
+            # Running launches take the signal. Without any, it ends a command that has launched before, or else goes
+            # to the program. A scheduler's SIGTERM is then ignored, because the agent follows it with its own.
             if not folder.relay(number) and (number != signal.SIGTERM or self._is_told_to_end()):
                 if folder.has_launched():
                     folder.end(processes.status_after(number))
@@ -244,8 +249,9 @@ class Host:
 
         if not has_spawned_group():
             rank.raise_flag(Flag.UNWATCHED)
-        # After a SIGTERM, the verdict advises the same command, which would start over.
-        is_interrupted = any(number != signal.SIGTERM for number in received)
+        # Warn that the program has never launched, unless it was interrupted. SIGTERM does not count as that: zrun
+        # then advises running the command again, and the user must know that it would start over.
+        is_interrupted = any(number != signal.SIGTERM for number in received_signals)
         runs_once_per_node = self._description["variables"] is not None
         if runs_once_per_node and not (folder.has_launched() or is_interrupted or has_spawned_group()):
             rank.warn(processes.NO_LAUNCH)
@@ -304,7 +310,13 @@ class Host:
             rank.lower_flag(Flag.REPLACED)
 
     def _end_script(self) -> None:
-        """Have this job preempted too. Then unwind the script into `running`, even from a call that waits in C."""
+        """End the script, because a launch was stopped or preempted. This takes several polls.
+
+        1. The launch has called `folder.end`. The flag TERM_SEEN asks the agent to preempt this job too.
+        2. The agent answers with an END request, after which a SIGTERM raises EndedByAgent in the script.
+        3. A later poll sends that signal, and ends the command's other processes, for which the script may be waiting.
+        4. The exception arrives in `running`, which calls `_finish`.
+        """
         if not self._is_told_to_end():
             self._rank.raise_flag(Flag.TERM_SEEN)
         elif not self._is_ending:
@@ -329,6 +341,14 @@ class Host:
         self._finish(None)
 
     def _finish(self, error: BaseException | None) -> None:
+        """After a script that has launched, wait for its launches, and settle the command's exit status.
+
+        How the rank goes on depends on `folder.ended()`:
+
+            None        nobody has asked for an end    the script's own outcome stands
+            0           this is a spare copy           SystemExit(0)
+            any other   interrupted or preempted       EndedByAgent, once the agent has been asked to end this job
+        """
         folder = self._folder
         if folder is None or self._rank.child or not (folder.has_launched() or folder.running() or folder.ended() == 0):
             return
@@ -339,13 +359,13 @@ class Host:
             if isinstance(error, KeyboardInterrupt | EndedByAgent):
                 folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
             processes.await_launches(folder)
-            end_status = folder.ended()
-            if end_status is not None:
+            requested_status = folder.ended()
+            if requested_status is not None:
                 self._is_ending = True
                 processes.end_command(signal.SIGTERM)
 
-            if end_status is not None:
-                self._status = end_status
+            if requested_status is not None:
+                self._status = requested_status
             else:
                 self._status = exit_code_of(error) if error else 0
             processes.close_launches(folder, self._status)
@@ -353,12 +373,12 @@ class Host:
                 if not self._trains_itself():
                     Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
             # The command has failed after a launch had finished. Say how to keep that launch's result.
-            if self._status and not end_status and folder.notes("trained") and not folder.context().is_job_file:
+            if self._status and not requested_status and folder.notes("trained") and not folder.context().is_job_file:
                 self._rank.say(processes.KEEP_FINISHED)
-            if end_status:
+            if requested_status:
                 self._await_end_request()
                 raise EndedByAgent from None
-        if end_status == 0:
+        if requested_status == 0:
             self._rank.raise_flag(Flag.REPLACED)
             raise SystemExit(0) from None
 

@@ -5,6 +5,18 @@ This runs in the Python processes below a user's command, and in a rank. It does
 `watch` hooks each supported launcher once the process imports it, and each has a section below. A hook describes the
 launch as a torchrun command line, and has stand_in.py run that as a job. If zrun declines, the launcher goes on to
 start its ranks as usual.
+
+    launcher                  caught when it                  this process then
+    the torchrun command      starts (`at_start`)             waits for the job, and exits with its status
+    torch's launcher          calls `launch_agent`            waits for the job, and returns or raises as torch does
+    DeepSpeed                 starts its first rank           waits for the job, and exits with its status
+    Accelerate, one process   builds that process's command   runs a stand-in in place of that command
+    Lightning                 is about to add ranks           stays rank 0 if it can, or else becomes a stand-in
+    srun                      has its tasks form a group      becomes a stand-in, if the tasks agree
+
+A *stand-in* is a process that only waits for the job. Where the script's own process becomes one, the job's ranks run
+the script again from its first line. `CommandFolder.from_env()` is None unless a command of zrun's is above this
+process, and nothing is taken over then.
 """
 
 import dataclasses
@@ -129,7 +141,8 @@ def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
-    # Unless a later hook is meant to offer this launch again, the refusal is final.
+    # A torchrun command line that zrun has declined gets a second chance in `launch_agent`, once torchrun has parsed
+    # it. So does a whole program (`is_stage`), at its launcher. Any other refusal is final.
     if not launch.is_offered_again:
         _declined.append(launch)
 
@@ -476,6 +489,9 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
     """Vote with the group's other members on becoming one job. If they agree, start the script again, and never return.
 
     `cores` is the CPU affinity with which the script began.
+
+    The vote goes through the group's TCP store. Its decision is JOIN, NOT_TASKS (the members are not srun's tasks, so
+    there is nothing to report), or else the text of an objection.
     """
     variables = _start[0].variables
     if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):

@@ -157,25 +157,30 @@ def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _R
 def _await_end(folder: CommandFolder) -> NoReturn:
     """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage.
 
-    If this process is the command itself, there is no caller to wait for. A caller other than the host is killed if it
-    still lives _CALLER_ENDS_S after the last launch has ended.
+    How long this process waits depends on where it stands:
+
+        it is the command itself          not at all, since there is no caller
+        its caller is the host's script   until a signal shows that the script is unwinding, except in a spare copy
+        its caller is another process     until _CALLER_ENDS_S after the last launch, and then it kills that caller
+
+    The wait also ends when the caller or the host dies. A *spare copy* is the command in any but a node's first rank.
     """
     context = folder.context()
-    caller = os.getppid()
+    caller_pid = os.getppid()
     # A host that is a job's rank runs the command in its own process. Any other host runs it as its child.
-    is_the_command = context.host_pid == (os.getpid() if context.job else caller)
+    is_the_command = context.host_pid == (os.getpid() if context.job else caller_pid)
 
-    received: list[int] = []
+    received_signals: list[int] = []
     deadline = time.monotonic() + _CALLER_ENDS_S
-    with handling_signals(received.append):
-        # Wait while both the caller and the host live. When the caller dies, this process gets another parent.
-        while not is_the_command and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
-            if received and caller == context.host_pid and not context.is_spare_copy:  # the host's script is unwinding
+    with handling_signals(received_signals.append):
+        # When the caller dies, this process gets another parent.
+        while not is_the_command and caller_pid == os.getppid() and context.host_pid in ancestors(os.getpid()):
+            if received_signals and caller_pid == context.host_pid and not context.is_spare_copy:
                 break
             if folder.running():
                 deadline = time.monotonic() + _CALLER_ENDS_S
-            elif time.monotonic() >= deadline and caller != context.host_pid:
-                os.kill(caller, signal.SIGKILL)  # it has a handler that does not exit
+            elif time.monotonic() >= deadline and caller_pid != context.host_pid:
+                os.kill(caller_pid, signal.SIGKILL)  # it has a handler that does not exit
                 break
             time.sleep(_POLL_S)
     raise SystemExit(folder.ended())

@@ -30,6 +30,7 @@ _SCHEDULES: Final = {
 class DeepSpeedAdapter(EngineAdapter):
     """Reads the state from the engine, and from the wrapper that ZeRO or mixed precision puts around its optimizer."""
 
+    # Prefixes of the attributes that DeepSpeed adds to the user's modules. They need not be saved.
     transient = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
 
     def __init__(self, engine: Any) -> None:
@@ -38,7 +39,8 @@ class DeepSpeedAdapter(EngineAdapter):
         """DeepSpeed's wrapper around the torch optimizer, which it calls `basic_optimizer`. None without a wrapper."""
         self._stage = int(engine.zero_optimization_stage())
         self.name = f"deepspeed-zero{self._stage}"
-        # Without ZeRO or mixed precision, zrun 0.1.0 saved the parameters as `module.*`.
+        # `wrapped` is left out of the saved names, so `module.fc.weight` becomes `fc.weight`. Without a wrapper the
+        # prefix stays, so that the checkpoints of zrun 0.1.0 still load.
         self.wrapped = None if self._wrapper is None else "module"
 
     def unsupported(self) -> str | None:
@@ -149,6 +151,7 @@ def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding
     for parameter, gap in zip(parameters, padding or [0] * len(parameters), strict=True):
         begin = max(position, 0)
         end = min(position + parameter.numel(), tensor.numel())
+        # The numbers are the start within the parameter, the length, and the offset within `tensor`.
         segments.append(Segment(parameter, parameter.shape, begin - position, max(0, end - begin), begin))
         position += parameter.numel() + gap
     return Partition(tensor, segments)
