@@ -54,7 +54,7 @@ class SnapshotRestorer:
         """Why snapshots were incomplete. The first reason is shown if no snapshot can be restored."""
         self._has_checkpoint = False
         """Whether the job has a complete checkpoint on disk. It is set by `_choices`."""
-        self._load_has_raised = False
+        self._may_retry_load = False
         """The last load has ended with an error that proves no damage. The same on every rank."""
         self.overwritten = False
         """Whether a load has begun to change the training state. The same on every rank."""
@@ -73,7 +73,7 @@ class SnapshotRestorer:
         for key, is_local, snapshot in self._candidates(directory):
             reason = self._try_load(snapshot, train_state, fingerprint, allowed)
             # An error that proves no damage may be transient, so the snapshot gets a second try.
-            if reason is not None and self._load_has_raised:
+            if reason is not None and self._may_retry_load:
                 reason = self._try_load(snapshot, train_state, fingerprint, allowed)
             # A failing device ends the attempt, instead of causing a fall-back to an older step.
             if reason is not None and device_error_code(reason) not in {None, ErrorCode.DEVICE_OOM}:
@@ -218,7 +218,7 @@ class SnapshotRestorer:
         The ranks exchange their failures twice: after checking that the snapshot fits the model, when nothing has been
         changed yet, and after loading it.
         """
-        self._load_has_raised = False
+        self._may_retry_load = False
         own_failure = _manifest_problem(snapshot)
         try:
             if own_failure is None and not isinstance(snapshot, str):
@@ -240,13 +240,13 @@ class SnapshotRestorer:
                 searched_places = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             own_failure = message_of(error) or type(error).__name__
-            self._load_has_raised = not isinstance(error, CheckpointError | TimeoutError)
+            self._may_retry_load = not isinstance(error, CheckpointError | TimeoutError)
 
         if (all_failures := self._gather_failures(own_failure)) is None:
             origin = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
             check_frozen(self._consensus, allowed, self._warn, origin, lacking)
         else:
-            self._load_has_raised = self._consensus.on_any_rank(self._load_has_raised)
+            self._may_retry_load = self._consensus.on_any_rank(self._may_retry_load)
         return all_failures
 
     def _reader(self, snapshot: Snapshot) -> SnapshotReader:

@@ -357,7 +357,7 @@ class FlowAnalysis:
         next_clause = (self._function.number_from(int(code[body_start - 1].argval)), how)
         if how is Propagation.ITSELF:
             caught_types = evaluate(code, number - 1, self._names)
-            if _is_clause(caught_types):
+            if _is_class_or_tuple(caught_types):
                 yield body if _matches(self._error, caught_types) else next_clause
                 return
         yield from (body, next_clause)
@@ -402,10 +402,10 @@ class FlowAnalysis:
         return manager is not UNKNOWN and _class_propagates(type(manager))
 
 
-def _is_clause(caught_types: Any) -> bool:
+def _is_class_or_tuple(caught_types: Any) -> bool:
     """Return whether a value is a class or a tuple of classes, as an except clause needs."""
     if isinstance(caught_types, tuple):
-        return all(_is_clause(member) for member in caught_types)
+        return all(_is_class_or_tuple(member) for member in caught_types)
     return isinstance(caught_types, type)
 
 

@@ -8,7 +8,7 @@ A *trainer* is a child that trains in the script's place. Whether a child counts
     started by             known from                                  is a trainer
     mp.spawn               `workers`, which spawned/starts.py fills    always
     multiprocessing        `workers` too                               once any worker has taken a step, or as below
-    anything else          a search in /proc                           if it seems to train (`_training_children`)
+    anything else          a search in /proc                           if it seems to train (`_trainers_in_proc`)
     Lightning's launcher   `added_ranks`, from spawned/lightning.py    never, since it trains beside the script
 
 The rank tells the agent through three flags in its heartbeat:
@@ -157,7 +157,7 @@ class ScriptChildren:
         known = [proc for proc in self._trainers if procfs.is_alive(proc)]
         registered = [worker.proc for worker in living_workers() if worker.by_torch or self._have_stepped()]
         # The search in /proc is the most expensive source, so it comes last.
-        return known or registered or _training_children()
+        return known or registered or _trainers_in_proc()
 
 
 class Termination:
@@ -187,7 +187,7 @@ class Termination:
             is_launching = command is not None and (command.has_launched() or command.running())
             has_trainers = self._rank.has_own_peers or not _trains_itself(self._rank)
             if has_trainers and not is_launching:
-                self._signalled = {*(worker.proc for worker in living_workers()), *_training_children()}
+                self._signalled = {*(worker.proc for worker in living_workers()), *_trainers_in_proc()}
             for proc in self._signalled:
                 syscalls.send(proc.pid, signal.SIGTERM, proc.started)
 
@@ -237,7 +237,7 @@ def _main_thread_frames() -> list[FrameType]:
     return [caller for caller, _ in traceback.walk_stack(frame)]
 
 
-def _training_children() -> list[Proc]:
+def _trainers_in_proc() -> list[Proc]:
     """Return the topmost descendants that have a process group, or use torch while the script waits."""
     # This is a cheap test for whether the process has any children.
     try:

@@ -206,7 +206,7 @@ class _Warnings:
         self._rank = rank
         self.numbers = WARNINGS if env.get(env.TASK) else ()
         """The warning signals. Only a task of srun gets them from Slurm."""
-        self._undo_at: float | None = None
+        self._stop_expected_by: float | None = None
         self._held: set[int] = set()
         self._released: set[int] = set()
         """The held signals that `look` has sent again, and that `hold` must let through once."""
@@ -217,21 +217,21 @@ class _Warnings:
             self._released.remove(number)
             return False
         self._held.add(number)
-        self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
+        self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
         return True
 
     def look(self, signals: bytes) -> None:
         """Note new warnings, and release the held ones if no stop has followed. Call it on the watcher thread."""
         if any(number in signals for number in self.numbers):
             self._rank.raise_flag(Flag.WARNED)
-            self._undo_at = time.monotonic() + _STOP_FOLLOWS_S
-        if self._undo_at is None or time.monotonic() < self._undo_at:
+            self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
+        if self._stop_expected_by is None or time.monotonic() < self._stop_expected_by:
             return
         request = self._rank.stop_request()
         if request is not None and request.kind in (StopKind.STOP, StopKind.END):
             return
 
-        self._undo_at = None
+        self._stop_expected_by = None
         self._rank.lower_flag(Flag.WARNED)
         while self._held:
             number = self._held.pop()

@@ -237,7 +237,7 @@ class Host:
             received_signals.append(number)
             # Running launches take the signal. Without any, it ends a command that has launched before, or else goes
             # to the program. A scheduler's SIGTERM is then ignored, because the agent follows it with its own.
-            if not folder.relay(number) and (number != signal.SIGTERM or self._is_told_to_end()):
+            if not folder.relay(number) and (number != signal.SIGTERM or self._has_end_request()):
                 if folder.has_launched():
                     folder.end(processes.status_after(number))
                 else:
@@ -300,7 +300,7 @@ class Host:
             os._exit(0)
         elif folder.ended() is not None:
             self._end_script()
-        elif self._has_launched and self._is_told_to_end() and not self._trains_itself():
+        elif self._has_launched and self._has_end_request() and not self._trains_itself():
             folder.end(Exit.PREEMPTED)  # the launch that got the signal has succeeded nevertheless
         elif self._has_launched and self._trains_itself():
             # The launches are over, and the script now trains in this process, so watch it again.
@@ -317,14 +317,14 @@ class Host:
         3. A later poll sends that signal, and ends the command's other processes, for which the script may be waiting.
         4. The exception arrives in `running`, which calls `_finish`.
         """
-        if not self._is_told_to_end():
+        if not self._has_end_request():
             self._rank.raise_flag(Flag.TERM_SEEN)
         elif not self._is_ending:
             self._is_ending = True
             os.kill(os.getpid(), signal.SIGTERM)
             processes.end_command(signal.SIGTERM)
 
-    def _is_told_to_end(self) -> bool:
+    def _has_end_request(self) -> bool:
         request = self._rank.stop_request()
         return request is not None and request.kind is StopKind.END
 
@@ -385,9 +385,9 @@ class Host:
     def _await_end_request(self) -> None:
         """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""
         deadline = time.monotonic() + _AGENT_ANSWERS_S
-        if not self._is_told_to_end():
+        if not self._has_end_request():
             self._rank.raise_flag(Flag.TERM_SEEN)
-        while not self._is_told_to_end() and time.monotonic() < deadline:
+        while not self._has_end_request() and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
     def failure(self) -> CommandFailedError | None:
