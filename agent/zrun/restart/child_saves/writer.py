@@ -74,6 +74,13 @@ class _Writer:
             self._has_loaded_weights = True
 
     def saving(self, value: object, path: Path) -> None:
+        """Follow one `torch.save`. If the ranks save weights too, a child's first files go like this:
+
+        file              the save then holds     and needs   so the ledger gets
+        model-10.pt       WEIGHTS                 both        nothing yet, because this may be a converter
+        optimizer-10.pt   WEIGHTS and OPTIMIZER   both        both files
+        model-20.pt       WEIGHTS (a new save)    nothing     this file, because it continues a series
+        """
         holds = file_types.contents_of(value, self._shapes)
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
             self.has_saved_weights = True

@@ -263,15 +263,16 @@ class FrameworkCheckpoints:
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
         """On the leader: find the earlier training that `call` continues, take over its checkpoints, and record it."""
-        taken = _taken.setdefault(tracker, set())
+        begun_ids = _taken.setdefault(tracker, set())
         self._auto_resume_mark = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
         earlier = call_matching.replay(tracker.entries, self._rank.rank)
         call = call_matching.follow_edits(call, earlier)
         self._call = call
-        training, possible_trainings = call_matching.match(call, earlier, taken)
+        same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
 
+        # Even without a match, the call has a predecessor if an interrupted training was made by the same line.
         if (
-            predecessor := training or call_matching.replaced(call, earlier, taken)
+            predecessor := same_training or call_matching.replaced(call, earlier, begun_ids)
         ) is not None and not predecessor.finished:
             self._settings = predecessor.settings
             if self._auto_resume_mark and not call_matching.is_same_folder(call, predecessor.call, time.time()):
@@ -279,26 +280,29 @@ class FrameworkCheckpoints:
                     self._auto_resume_mark, f"the output folder was {predecessor.call.directory}, not {call.directory}"
                 )
         warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
-        self._compare_settings(call.settings, warning if training else "")
+        self._compare_settings(call.settings, warning if same_training else "")
 
-        if training is not None:
-            self.id = training.id
-            self._was_finished = training.finished
-            # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
-            self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
+        if same_training is not None:
+            self.id = same_training.id
+            self._was_finished = same_training.finished
+            # A script that asks for the same checkpoint as before only names its starting point, so the job's newer
+            # checkpoints apply. If it now asks for another, and not the newest, zrun respects that and offers none.
+            self.continues = call.requested in {None, same_training.call.requested} or _is_newest(
+                call.requested, same_training
+            )
             if self.continues:
-                for entry in filter(self._is_unchanged, reversed(training.checkpoints)):
+                for entry in filter(self._is_unchanged, reversed(same_training.checkpoints)):
                     self._entries.setdefault(Path(entry["path"]), entry)
 
-        records = [training] if training else possible_trainings
-        saved = [entry for record in records for entry in record.checkpoints if entry["event"] == "saved"]
-        if saved and call.requested is None:
-            self._newest_earlier_path = saved[-1]["path"]
+        records = [same_training] if same_training else possible_trainings
+        completed_saves = [entry for record in records for entry in record.checkpoints if entry["event"] == "saved"]
+        if completed_saves and call.requested is None:
+            self._newest_earlier_path = completed_saves[-1]["path"]
 
         self._record("training", call=asdict(call))
-        taken.add(self.id)
+        begun_ids.add(self.id)
         self._extras.training = self.id
-        starts = (call.requested, training.started_from if training else None)
+        starts = (call.requested, same_training.started_from if same_training else None)
         self.starting_points = {Path(path).resolve() for path in starts if path}
         # The code that tells the agent of each save asks `_judge` which checkpoint a restart would use.
         self._rank.part(FrameworkTerms).judge = self._judge
@@ -345,27 +349,40 @@ class FrameworkCheckpoints:
         self._record("settings", settings=built)
 
     def match(self, saved_id: str | None) -> TrainingMatch | None:
-        """On the leader: relate this training to the one with `saved_id`. Returns None if it was not identified."""
+        """On the leader: relate this call to the training `saved_id`, to which zrun's newest own state belongs.
+
+        Say that a script trains A and then B, and that the state is B's. After a restart, the result is:
+
+            for the call of A                                  REPEATS
+            for the call of B                                  CONTINUES
+            for a new call on another line, before B           PRECEDES, if B is unfinished
+            for a call on B's line that trains another model   ABANDONS, if B is unfinished and in no loop
+            for a new call after that of B                     BEGINS
+
+        Returns None if this call could not be identified.
+        """
         if self._tracker is None or self._guard.disabled:
             return None
-        taken = _taken[self._tracker]
+        begun_ids = _taken[self._tracker]
         earlier = {training.id: training for training in call_matching.replay(self._tracker.entries, self._rank.rank)}
-        saved = earlier.get(saved_id or "") if saved_id not in taken else None
+        # This is None if there is no state, or if this attempt has reached its training, in this call or before.
+        state_owner = earlier.get(saved_id or "") if saved_id not in begun_ids else None
         call = self._call
 
-        if saved is None:
+        if state_owner is None:
             return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
         if self.id in earlier:
             return TrainingMatch.REPEATS
 
-        if saved.finished:
+        if state_owner.finished:
             # This may be the next stage, or else the same training after an edit that has hidden that.
-            is_first = taken.isdisjoint(earlier)
-            is_alike = (call.directory, call.signature) == (saved.call.directory, saved.call.signature)
-            return TrainingMatch.ABANDONS if is_first and is_alike and not call.in_loop else TrainingMatch.BEGINS
+            is_first_call = begun_ids.isdisjoint(earlier)
+            is_alike = (call.directory, call.signature) == (state_owner.call.directory, state_owner.call.signature)
+            return TrainingMatch.ABANDONS if is_first_call and is_alike and not call.in_loop else TrainingMatch.BEGINS
         # The same line, outside a loop, cannot be reached again.
-        if call.site != saved.call.site or call.in_loop:
+        if call.site != state_owner.call.site or call.in_loop:
             return TrainingMatch.PRECEDES
+        # If an earlier checkpoint goes unused, `resume_from` reports that, so ABANDONS would report the loss twice.
         return TrainingMatch.BEGINS if self._newest_earlier_path else TrainingMatch.ABANDONS
 
     # Listing and judging the checkpoints
@@ -485,9 +502,14 @@ class FrameworkCheckpoints:
     # Resuming
 
     def propose(self, state: Candidate | None) -> tuple[Entry | None, str] | None:
-        """On the leader: return the checkpoint to resume from, or None for zrun's `state`, and the reason.
+        """Return what the leader would resume from:
 
-        Returns None on the other ranks, and after an error.
+            (entry, reason)   the framework's checkpoint with this ledger entry
+            (None, reason)    zrun's own `state` if one was passed, and otherwise nothing
+            None              no proposal, because this is not the leader, or after an error
+
+        `choose_source` sends that to all ranks, and drops a checkpoint unless it `is_visible` to each. It then calls
+        `resume_elsewhere` if zrun's state is used, and otherwise `resume_from`.
         """
         if self._tracker is None:
             return None

@@ -1,12 +1,14 @@
 """The saver for a program of which zrun keeps no state: every save is the program's own.
 
 A *program* is torchtitan, Megatron-LM, or a script with a save adapter. It makes *regular* saves by its own schedule,
-and *extra* ones when zrun forces it to. `SaveRequests` and the rank's `Training` call:
+and *extra* ones when zrun forces it to. `SaveRequests` calls `open` before the loop, and `close` after it. In between,
+if the user asks for a save of step 70:
 
-    open               before the loop
-    save_by_schedule   after each step, for the regular save if that is due
-    save               right after that, for an extra save if zrun needs this step and the program has not saved it
-    close              after the loop
+1. `SaveRequests` calls `save_by_schedule(70)`, as after every step. The program saves if that is due.
+2. The rank's `Training` calls `save_requested`, which only notes who has asked.
+3. `Training` calls `save`, as after every step. That waits for the program's save of step 70, or else forces one.
+
+`save_requested`, `save` and `on_any_rank` override `Saver`.
 """
 
 import contextlib

@@ -149,7 +149,14 @@ class Announcer:
                 self._review()
 
     def _review(self) -> None:
-        """Announce the saves that have ended, and forget the entries that no other save needs."""
+        """Announce the saves that have ended, and forget the entries that no other save needs.
+
+        The saves are rebuilt from `_entries` each time. Each is in one of three states:
+
+            not `finished`                        awaited; the next "continued" entry leads here again
+            `finished`, but still being written   awaited; no entry will mark its end, so `_poll` leads here again
+            complete                              announced or passed over once, and then in `_judged`
+        """
         entries = tuple(self._entries)
         recent_saves = saves.replay(entries)
         awaited = []
@@ -167,10 +174,10 @@ class Announcer:
 
         awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
         self._awaits_files = any(save.finished for save in awaited)
-        first_step = min((save.id.step for save in awaited), default=training_of(self._rank).step)
+        oldest_needed_step = min((save.id.step for save in awaited), default=training_of(self._rank).step)
         # Replace only the entries that were reviewed, because another thread may have added more.
-        self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= first_step]
-        self._judged = {save for save in self._judged if save.step >= first_step}
+        self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= oldest_needed_step]
+        self._judged = {save for save in self._judged if save.step >= oldest_needed_step}
 
     def _announce_finished(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
@@ -212,27 +219,28 @@ class Announcer:
     def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
         """Return how a restart would use this save of a script without a framework.
 
-        Count on a way to resume that has worked. Count on an untried one only for a save with an optimizer.
+        The save is resumable if the script is known to load its checkpoints. It also is if zrun has an untried way,
+        such as "by setting its --resume", unless the save is an export or this attempt has started over.
         """
         resumption = self._tracker.resumption
-        how = self._tracker.handover.describe_restart()
+        way_to_resume = self._tracker.handover.describe_restart()
         # zrun fills in a resume option by itself only if every node sees the save.
-        if how is not None and not self._rank.settings.restart_args and not self._is_shared(path):
-            how = None
+        if way_to_resume is not None and not self._rank.settings.restart_args and not self._is_shared(path):
+            way_to_resume = None
 
         savers = training_of(self._rank).savers
         has_own_resume = bool(savers) and not savers[0].saves_state  # it uses zrun's Resumable
         if resumption.has_loaded_own() or has_own_resume:
-            how = how or "which it loads by itself"
+            way_to_resume = way_to_resume or "which it loads by itself"
         elif is_export or resumption.started_over:
-            how = None
-        elif how is not None:
-            how += ", which is untried so far"
+            way_to_resume = None
+        elif way_to_resume is not None:
+            way_to_resume += ", which is untried so far"
 
         return SaveTerms(
-            resumable=how is not None,
-            how=how or "",
-            arguments="" if how else self._suggested_arguments,
+            resumable=way_to_resume is not None,
+            how=way_to_resume or "",
+            arguments="" if way_to_resume else self._suggested_arguments,
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             lead=None if self._rank.settings.capture_loop else 0,

@@ -178,15 +178,21 @@ class Handover:
     def _has_state_left(self) -> bool:
         """Whether the job can fall back to zrun's own state.
 
-        It can if zrun has passed over that state for a newer save of the script, and every attempt since has failed to
-        load the save.
+        Say that zrun's state is of step 90, and the script's save of step 100. Attempt 2 then leaves the state unused,
+        and records STATE_GAVE_WAY. In attempt 5, the state is still good if attempts 3 and 4 have both failed to load
+        the save, so that neither has trained on from it.
         """
         gave_way_in = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
         failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == "option-failed"}
         return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
 
     def choose(self, count: int) -> int:
-        """Return which of `count` candidate values this attempt passes."""
+        """Return the index of the candidate value that this attempt passes, out of `count`.
+
+        `next_try` derives it from the outcomes of the earlier tries. A value that has worked is kept, and a refused one
+        gives way to the next. With three values, a *round* is 0, 1, 2 and 0 again, since the first failure may have
+        been chance. Only that fourth try is `last`.
+        """
         causes_of_tries = {entry["attempt"]: entry["cause"] for entry in self._entries if entry["event"] == "option"}
         causes = causes_of_tries | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
         events = {(entry["attempt"], entry["event"]) for entry in self._entries}

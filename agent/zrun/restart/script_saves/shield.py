@@ -181,14 +181,20 @@ _noted: set[Path] = set()
 def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
     """Finish what a kill has interrupted. Call on every rank before the script starts.
 
-    Someone may have written to the paths since the kill, so what is in the way is kept.
+    For each file that is still held:
+
+        its path is   it was held for                    the held file
+        free          any reason                         moves back
+        taken         a forced save that was cut off     moves back; what is in the way is kept, as it may be the user's
+        taken         a forced save that succeeded       is deleted, because that save has replaced it
+        taken         hiding it from the rotation        stays where it is
     """
-    undone = _undone(earlier)
-    newest = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
-    for entry in newest.values():
+    failed_saves = _undone(earlier)
+    last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
+    for entry in last_entry_by_place.values():
         place = Path(entry["place"])
         path = Path(entry["path"])
-        was_cut_off = entry["forced"] and _save_of(entry) in undone
+        was_cut_off = entry["forced"] and _save_of(entry) in failed_saves
         with suppress(FileExistsError, FileNotFoundError):  # another rank is first
             if os.path.lexists(place) and not os.path.lexists(path):
                 _put_back(place, path)

@@ -78,6 +78,12 @@ class Tracker:
         output       renames an output folder whose existence makes the set-up fail
         appends      reports the data files to which a restart would append the same rows
         open_save    shows the agent that a save is in progress
+
+    An operation is reported just before it happens, so the file that it destroys can still be backed up:
+
+        _protect             an earlier attempt's log, or its save unless this attempt has resumed
+        _keep_for_restore    a save that the set-up deletes; it moves back if zrun then restores its own state
+        _keep_last_healthy   the last save with a finite loss, while the loss is not finite
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
@@ -226,7 +232,7 @@ class Tracker:
             self.ledger.append("logged", path=str(path))
 
     def _move(self, source: Path, target: Path) -> None:
-        known = target in self.earlier
+        replaces_earlier_file = target in self.earlier
         if source.is_dir():
             self._make_folder(staging.final_name(target))
         self._keep_last_healthy(target, in_place=False)
@@ -245,7 +251,7 @@ class Tracker:
             elif path in self._written:
                 self._written[new_path] = self._written.pop(path)
             else:  # written under a temporary name, or by another rank
-                self._record(new_path, file_types.kind_of_name(new_path), known=known)
+                self._record(new_path, file_types.kind_of_name(new_path), known=replaces_earlier_file)
                 continue
             self.ledger.append(
                 "moved", path=str(path), target=str(new_path), step=self._step_of(new_path), new=not new_path.exists()
@@ -253,12 +259,12 @@ class Tracker:
 
     def _remove(self, root: Path) -> None:
         self._keep_last_healthy(root, in_place=False)
-        may_return = self._removed.is_watching and not self.resumption.stepped
+        may_be_put_back = self._removed.is_watching and not self.resumption.stepped
         if not self.earlier and not self._written:
             return
 
         for path in map(staging.final_name, files_of(root)):
-            if may_return and self._keep_for_restore(path, root):
+            if may_be_put_back and self._keep_for_restore(path, root):
                 continue
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
@@ -293,14 +299,14 @@ class Tracker:
         if not kind or not may_be_save:
             return
 
-        in_flight = self._find_async_save(path)
-        save = in_flight.id if in_flight else self._current_save()
+        async_save = self._find_async_save(path)
+        save = async_save.id if async_save else self._current_save()
         self._written[path] = save
         is_new = not path.exists()
         self._append_part("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
 
-        if in_flight is not None:
-            in_flight.has_files = True
+        if async_save is not None:
+            async_save.has_files = True
         elif save is not None and self.resumption.stepped and kind is Kind.STATE:
             self._state_folder = path.parent
             self._record_weights(save)
@@ -315,12 +321,12 @@ class Tracker:
         yield from filter(None, tuple(self._written.values()))  # a copy, because another thread may be writing
 
     def _find_async_save(self, path: Path) -> AsyncSave | None:
-        """What the training thread writes meanwhile belongs to its own step."""
+        """Return the running `async_save` that writes this file. The training thread writes for none."""
         return None if self._training.in_training_thread() else self._async_saves.find(path)
 
     def _step_of(self, path: Path) -> int:
-        in_flight = self._find_async_save(path)
-        return in_flight.id.step if in_flight else self._training.step
+        async_save = self._find_async_save(path)
+        return async_save.id.step if async_save else self._training.step
 
     def _is_tracked(self, path: Path) -> bool:
         staged = staging.current()
@@ -347,8 +353,8 @@ class Tracker:
             return
         self._state_folder = None
         self.open_save.training_continues()
-        in_flight = {save.step for save in self._async_saves.ids()}
-        for step in sorted(step for step in self._saved_after - in_flight if step < self._training.step):
+        steps_being_written = {save.step for save in self._async_saves.ids()}
+        for step in sorted(step for step in self._saved_after - steps_being_written if step < self._training.step):
             self._saved_after.discard(step)
             if self.active:
                 with self.guard, self.paused():
@@ -382,7 +388,8 @@ class Tracker:
                     self.earlier.pop(path, None)
                     self._record(path, file_types.kind_of_name(path), known=False)
             elif not save.has_files:
-                self._written[save.folder / ".metadata"] = save.id  # keeps this rank's record of its weights
+                # The verifier deletes its sample of a save that has no file in `_written`, so enter one.
+                self._written[save.folder / ".metadata"] = save.id
         finally:
             self._async_saves.end(save)
 

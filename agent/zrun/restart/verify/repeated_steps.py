@@ -54,7 +54,12 @@ class RepeatedSteps:
     nothing: after a change of the dataset's length or of the number of ranks, or if a step's record has more or less
     than its batch, as with a prefetcher.
 
-    A subclass chooses the `tolerances`, and what a comparison means, in `judge`.
+    A subclass sets the `tolerances`, and overrides `judge`, which is called with the `StepComparison` of each step:
+
+        compared    the parts, such as SAMPLES or LOSSES, that clearly agree or clearly differ
+        identical   those that agree without any tolerance
+        changes     the values that differ
+        causes      the parts of those values, without a loss that other samples or random numbers explain
     """
 
     def __init__(
@@ -79,6 +84,7 @@ class RepeatedSteps:
     def is_due(self, step: int) -> bool:
         """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
         has_uncompared = self._compared_step < min(step, self._last_step_with_samples)
+        # After a resume from 100 and a comparison at 106, twice the distance is reached at 2 * 106 - 100 = 112.
         ends_run = has_uncompared and step >= min(
             self._last_step_with_samples, 2 * self._compared_step - self._resumed_step
         )
@@ -87,7 +93,7 @@ class RepeatedSteps:
     def compare_until(self, newest: StepRecord) -> list[Result]:
         """Compare the steps up to `newest`, which has what was measured. Call it before the update, if it `is_due`."""
         writer = self._rank.batch_record
-        batches = (
+        new_batches = (
             writer.read()
             if writer is not None and self._compared_step < self._last_step_with_samples
             else RankRecord([])
@@ -96,18 +102,21 @@ class RepeatedSteps:
         for step in range(self._compared_step + 1, newest.step + 1):
             now = newest if step == newest.step else StepRecord(step)
             before = self.records.pop(step, StepRecord(step))
-            indices = self._earlier_batches.used_in(step) if step <= self._last_step_with_samples else []
-            if not samples.replaced.isdisjoint(indices):  # a sample has become unreadable, so the weights go apart
+            old_indices = self._earlier_batches.used_in(step) if step <= self._last_step_with_samples else []
+            if not samples.replaced.isdisjoint(old_indices):  # a sample has become unreadable, so the weights go apart
                 self.records.clear()
                 continue
 
-            # The evidence is a pair: what identifies the step's samples in the earlier attempt, and in this one.
-            evidence = None
-            if step <= self._last_step_with_samples and self._has_same_layout(step, batches):
-                evidence = (indices, batches.used_in(step)) if indices else self._stream.evidence(step, batches)
-            if evidence is not None:
-                before.add({Part.SAMPLES: {"indices": evidence[0]}})
-                now.add({Part.SAMPLES: {"indices": evidence[1]}})
+            old_and_new_samples = None
+            if step <= self._last_step_with_samples and self._has_same_layout(step, new_batches):
+                old_and_new_samples = (
+                    (old_indices, new_batches.used_in(step))
+                    if old_indices
+                    else self._stream.evidence(step, new_batches)
+                )
+            if old_and_new_samples is not None:
+                before.add({Part.SAMPLES: {"indices": old_and_new_samples[0]}})
+                now.add({Part.SAMPLES: {"indices": old_and_new_samples[1]}})
 
             comparison = self._compare(before, now)
             if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
@@ -260,18 +269,22 @@ class FrameworkRepeats(RepeatedSteps):
 
 
 def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
-    """Return the records of the first steps, with only those generators that each of them has drawn from."""
+    """Return the records of the first steps, with only those generators that each of them has drawn from.
+
+    A generator whose state is equal in two successive records was not drawn from. A single record cannot show that, so
+    it keeps no generator. Only the first step keeps its `_STATE_PARTS`.
+    """
     records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
     for step, record in records.items():
         if step > resumed + 1:
             for part in _STATE_PARTS:
                 record.parts.pop(part, None)
 
-    states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
+    generator_states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
     idle_generators = {
-        name for state, following in pairwise(states) for name in state if state[name] == following.get(name)
+        name for state, following in pairwise(generator_states) for name in state if state[name] == following.get(name)
     }
-    if len(states) > 1:
-        for record, state in zip(records.values(), states, strict=True):
+    if len(generator_states) > 1:
+        for record, state in zip(records.values(), generator_states, strict=True):
             record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle_generators}
     return records

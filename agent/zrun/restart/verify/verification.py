@@ -317,7 +317,18 @@ class Verifier:
             self.rates.stop_comparing()
 
     def _training_continues(self, optimizer: Any) -> None:
-        """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
+        """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step.
+
+        The other methods leave their work for this one in these fields:
+
+            field               set by            the work
+            _open_save          saving            add to the reference what has changed since the save
+            _resume             expect            compare the state with that checkpoint's reference
+            _looks_for_resume   look_for_resume   find the checkpoint from the script's reads, and do the same
+            _restored           restored          compare the state with what zrun has restored
+            _to_record          record_steps      measure this step, for a later attempt
+            repeats             a resume          compare this step with the earlier attempt's
+        """
         optimizers = self._weights.optimizers
         if optimizer is None and self._weights.model is None:
             return
@@ -482,14 +493,21 @@ class Verifier:
             return FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
 
         on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
-        is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())  # by a save in 16 bits
-        # If the weights changed after the save, the forward pass may have done that, for another batch than now.
+        # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU.
+        is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())
+        # If the weights changed after the save, compare no measured values: a forward pass may have made that change,
+        # and on another batch than now.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
         tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
         return ScriptSteps(self._rank, save.step, records, attempts, tolerance)
 
     def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: DigestComparison) -> DigestComparison:
-        """Put the right weights in place if zrun has started the resume and can do so. Return how they compare then."""
+        """Put the right weights in place if zrun has started the resume and can do so. Return how they compare then.
+
+        There are two repairs. If the script saved averaged weights and then swapped the trained ones back in,
+        `_complete_reference` has written those to a *correction* file, which is loaded now. Otherwise the framework has
+        loaded the checkpoint only in part, and `resume.reload` reads it again.
+        """
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
             return result
         with self._repair_guard:

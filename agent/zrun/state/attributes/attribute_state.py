@@ -98,7 +98,11 @@ class AttributeState:
     """Saves and restores the attributes that `finder` lists, as an extra of the training's state.
 
     The hooks for the start of training and of an epoch run again after a resume, create objects and reset values. So
-    loading only keeps the state, and the driver calls `apply` after each of them.
+    a resume takes several calls from the framework's integration:
+
+    1. `load_state_dict` only keeps the records, such as `callback.count` = 70.
+    2. A start hook sets `self.count = 0`, and `apply(final=False)` sets it to 70. This may happen several times.
+    3. `apply(final=True)` sets it once more before training goes on, and reports what could not be restored.
 
     If the framework's checkpoint restores something that cannot be saved here, `unsavable_reason` says what, and from
     the first epoch on `state_dict` raises CheckpointError. With `restores_state_dicts`, that includes the owners'
@@ -181,23 +185,23 @@ class AttributeState:
         self, saves: Callable[[str, list[torch.Tensor]], bool], *, by_hook: bool = True
     ) -> AttributeSurvey:
         """Take new fingerprints. `saves` decides whether a value that is new since the last ones is saved."""
-        built = self._restoration.built if self._restoration is not None else set()
-        survey = self._finder.find(lambda path, _: path in built)
+        paths_built_by_restore = self._restoration.built if self._restoration is not None else set()
+        survey = self._finder.find(lambda path, _: path in paths_built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
-            if path not in built:
+            if path not in paths_built_by_restore:
                 self._objects[path] = type(entry.value)
 
         for path, entry in survey.attributes.items():
-            state = survey.state_of(entry)
-            if self._initial.get(path) == state:
+            fingerprint = survey.state_of(entry)
+            if self._initial.get(path) == fingerprint:
                 continue
-            self._initial[path] = state
+            self._initial[path] = fingerprint
 
             value = entry.value
             leaves = _leaves(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
             tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
             was_loaded = path in self._loaded.paths
-            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, state)
+            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, fingerprint)
             if _is_exported(survey, entry) or is_generator(value):
                 self._paths_to_save.add(path)
             elif wanted or by_hook or entry.key in self._finder.loaded:
@@ -205,9 +209,14 @@ class AttributeState:
         return survey
 
     def _check_savable(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
-        """Find out before the first step whether a value can be saved.
+        """Try to serialize a value before the first step, and act on the outcome:
 
-        If it can, and is `wanted`, every state saves it. `by_hook` says that a start hook has set it.
+        it works, and the value is `wanted`                   every state saves it
+        it fails, and a start hook has set it (`by_hook`)     a restart is expected to make it again
+        it fails, and the framework's checkpoint restores it  zrun gives up saving, as its resume would be the worse one
+
+        The last case has two signs. `_loaded.paths` has the attributes that a load was seen to change, and
+        `_finder.loaded` has the names that the script's load hooks mention.
         """
         try:
             self._serialize(survey, entry)
@@ -242,7 +251,7 @@ class AttributeState:
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = {}
-        exported_addresses: set[int] = set()
+        addresses_in_state_dicts: set[int] = set()
         survey = self._finder.find(self._is_late)
 
         for path, entry in survey.attributes.items():
@@ -264,10 +273,10 @@ class AttributeState:
             addresses = set(map(address, tensors))
             if "state" in record:
                 is_needed = bool(record["state"])
-                exported_addresses |= addresses - {0}
+                addresses_in_state_dicts |= addresses - {0}
             else:
                 # Tensors that a state_dict() has returned already are not saved a second time.
-                is_needed = not addresses or not addresses <= exported_addresses
+                is_needed = not addresses or not addresses <= addresses_in_state_dicts
             if is_needed:
                 state[path] = record
                 if path in self._outlines:

@@ -296,8 +296,10 @@ class AttributeSurvey(Walker):
 
     An object with a state_dict() is saved through that, unless it is late: then it has to be built from its attributes.
 
-    The Walker asks `items` and `members` what to enter, and `sample`, `of_tensor` and `of_object` for fingerprints. An
-    entry without a `holder` is a top-level owner.
+    `Walker.walk` yields an entry for each value, beginning with the top-level owners, which have no `holder`. It then
+    calls two overrides: `items` for what to follow as `path[key]`, and `members` for what to follow as `path.name`. If
+    both return None, it does not enter the value. `Walker.fingerprint` calls the overrides `sample`, `of_tensor` and
+    `of_object`.
     """
 
     def __init__(self, source: Attributes, is_late: Callable[[str, Any], bool]) -> None:
@@ -324,30 +326,37 @@ class AttributeSurvey(Walker):
         return items_of(container) if len(container) <= min(entry.budget, self.max_items) else []
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:
-        """Return the attributes to walk if `entry` is an owner, or None if it is saved whole or only watched."""
-        source = self._source
+        """Return the attributes to walk if `entry` is an owner, or None if it is saved whole or only watched.
+
+        For a `meter` of one of the script's classes, with an attribute `count`, the state is found under:
+
+            it has no state_dict(), or is late     callback.meter.count
+            it has one                             callback.meter, which is not entered
+            it has one, and is an item of a list   callback.meters[0].self and callback.meters[0].count
+        """
+        rules = self._source
         owner = entry.value
         is_root = entry.holder is None
 
         if self._is_further_module(entry) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
             if self._is_late(entry.path, owner):
                 return None
-        elif not is_root and not source.is_owner(owner):
+        elif not is_root and not rules.is_owner(owner):
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
-            if _is_watched(owner) and not is_saved_whole and not source.is_known(owner):
+            if _is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
                 self.opaque[entry.path] = owner  # `zrun describe` lists these as seen only in part
             return None
 
         if is_stateful(owner):
-            is_rebuilt = not is_root and source.is_script(type(owner)) and self._is_late(entry.path, owner)
-            if entry.is_attribute and not is_rebuilt:
+            is_built_from_attributes = not is_root and rules.is_script(type(owner)) and self._is_late(entry.path, owner)
+            if entry.is_attribute and not is_built_from_attributes:
                 return None  # the holder's attribute is saved through this state_dict()
             path = f"{entry.path}.{SELF}"
-            if not is_rebuilt and not source.is_exempt(path, owner):
+            if not is_built_from_attributes and not rules.is_exempt(path, owner):
                 self.attributes[path] = Found(path, owner, self.budget, entry, SELF)
 
         self.owners[entry.path] = entry
-        return source.of(entry.path, owner)
+        return rules.of(entry.path, owner)
 
     def _is_further_module(self, entry: Found) -> bool:
         """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""

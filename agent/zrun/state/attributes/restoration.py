@@ -106,16 +106,17 @@ class Restoration:
         self.problems = {}
         self._follow_aliases(survey.aliases)
 
-        # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
+        # Say that `self.writer` could not be saved, and the restart lacks it. Restoring `self.has_writer = True` would
+        # keep the script from creating it. So no plain value of an owner with a missing object is restored.
         missing_by_owner = {_split(path)[0]: path for path in self._records if self._is_missing(path, set_up)}
-        started_over: set[str] = set()
+        causes_of_start_over: set[str] = set()
         for path in sorted(self._records, key=self._restore_order):
             owner_path = _split(path)[0]
             record = self._records[path]
             if path in self.restored or self._is_left(path):
                 continue
             if owner_path in missing_by_owner and _is_plain(record):
-                started_over.add(missing_by_owner[owner_path])
+                causes_of_start_over.add(missing_by_owner[owner_path])
                 self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
                 continue
             try:
@@ -125,7 +126,7 @@ class Restoration:
                 if _has_objects(record.get("tensors")):
                     missing_by_owner.setdefault(owner_path, path)
 
-        for path in started_over:
+        for path in causes_of_start_over:
             reason = self.problems.get(path, "it cannot be saved")
             self.problems[path] = f"{reason}, so the plain values of its owner start over too"
         for path in self.restored:
@@ -288,7 +289,14 @@ class Restoration:
         self.restored.add(path)
 
     def _may_undo_edit(self, path: str, owner: Any, live: Any) -> bool:
-        """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced."""
+        """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced.
+
+        This only decides a warning. An edit is ruled out if the value is the one that the earlier set-up gave, which
+        takes a *complete* outline: that of a number has its value, but that of a tensor only its shape.
+
+        From the second `apply` on, `live` may come from the restore itself. Then only a scalar counts, which differs
+        from the saved one because a start hook has set it since.
+        """
         owner_path, key = _split(path)
         record = self._records[path]
         names = self._finder.names(owner)
@@ -302,8 +310,10 @@ class Restoration:
         if not is_first_time and "tensors" not in record:
             return False
 
-        now = edits.outline(live) if "tensors" in record else self._outlines.get(path)
-        is_as_before = now is not None and now == record.get("outline") and edits.is_complete(now)
+        live_outline = edits.outline(live) if "tensors" in record else self._outlines.get(path)
+        is_as_before = (
+            live_outline is not None and live_outline == record.get("outline") and edits.is_complete(live_outline)
+        )
         return not is_as_before and (is_first_time or type(live) in SCALARS)
 
     def _restore_value(self, path: str, owner: Any, live: Any) -> None:

@@ -75,9 +75,14 @@ class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
     The constructor does all the work. It collects the roots, which are the modules, optimizers, further stateful
-    objects and parts of the loader, and walks from them. The Walker yields a `Found` for each value, whose `holder` is
-    None for a root, and whose `context` is its Heritage. It asks `items` and `members` what to enter, and `of_object`
-    and `of_tensor` for fingerprints.
+    objects and parts of the loader, and walks from them. For `model.head.scale`:
+
+    1. `Walker.walk` yields the root `model.head`, which has no `holder`. The constructor sets its `context` to a
+       Heritage, which all that it holds inherits. `scope` and `context` are two names for that Heritage.
+    2. The walk calls the overrides `items` and `members`, to learn what to follow in a container and in an object. None
+       means nothing. `members` returns `scale`, unless a load method mentions it.
+    3. The walk yields `scale`, and `_add_attribute` fingerprints it, which may call the overrides `of_tensor` and
+       `of_object`. These return None for a value whose changes do not matter or cannot be seen.
 
     `captured` says that a save has just listed the state, so that its index of the modules can be reused.
     """
@@ -131,19 +136,23 @@ class Scan(Walker):
 
         An *adapter* describes a wrapper or engine of a library. The attributes that such a library manages are skipped.
         """
-        restored: dict[str, frozenset[str]] = {}
+        restored_by_module: dict[str, frozenset[str]] = {}
         scope = Heritage(component)
-        transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
+        managed_prefixes = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
                 continue
             # A parent's load method may also restore the attributes of its submodules.
-            restored[name] = restored.get(name.rpartition(".")[0], frozenset()) | _restored(module)
+            restored_by_module[name] = restored_by_module.get(name.rpartition(".")[0], frozenset()) | _restored(module)
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
-            managed = [attribute for attribute in attributes if attribute.startswith(transient)] if transient else []
+            managed = (
+                [attribute for attribute in attributes if attribute.startswith(managed_prefixes)]
+                if managed_prefixes
+                else []
+            )
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
-            self._roots[path] = _Root(module, scope, restored[name].union(managed))
+            self._roots[path] = _Root(module, scope, restored_by_module[name].union(managed))
 
             hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
             user_hooks = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)

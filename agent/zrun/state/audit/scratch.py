@@ -31,19 +31,21 @@ Fresh = frozenset[str]
 def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
     """Whether the class reads the attribute only after overwriting it.
 
-    Unless it is known to be a `tensor`, the attribute must be overwritten in place.
+    Unless it is known to be a `tensor`, some write must be in place, as in `self.buffers[i].zero_()`. So a number or a
+    dict that is merely assigned to never counts as scratch.
     """
     try:
         methods = _methods(kind, attribute)
-    except (OSError, TypeError, SyntaxError):  # no source
+    except (OSError, TypeError, SyntaxError):  # there is no source, or a library uses the attribute too
         return False
 
     flow = _AttributeFlow(attribute, methods)
-    called = {
+    # `overrides[-1]` is a method's most derived version, the only one that is sure to run.
+    called_by_class = {
         name for overrides in methods.values() for node in ast.walk(overrides[-1]) if (name := _called_method(node))
     }
     # Start from the entry points. The other methods are followed from their callers.
-    for name in methods.keys() - (called - _CALLED_FROM_OUTSIDE):
+    for name in methods.keys() - (called_by_class - _CALLED_FROM_OUTSIDE):
         for method in methods[name]:
             flow.method(method, frozenset())
     return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place)

@@ -196,7 +196,15 @@ class EarlierOutput:
         return self._handover.newest is not None and self._handover.newest.is_export
 
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
-        """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way."""
+        """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way.
+
+        For a script that calls `os.makedirs("out")`, and whose first attempt has crashed in training:
+
+        1. Attempt 2, in PLAIN, raises FileExistsError. This proposes ASIDE for `out`, and returns a refusal.
+        2. Attempt 3 runs with `out` renamed. If it reaches the training, the files move back, and all is well.
+        3. If it fails again, this proposes SPENT, and returns another refusal.
+        4. Attempt 4 runs with `out` in place. This returns None, so the script's own error is reported.
+        """
         if self.is_over:
             return self._refusal
         # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
@@ -217,7 +225,8 @@ class EarlierOutput:
             error, progress, is_exit=succeeded or (error is not None and report.is_own_exit(error))
         )
         if not self._has_passed_before and self._state.stage is RetryStage.PLAIN:
-            self._state = RetryState(RetryStage.SUSPECTED)  # the job has had no fault, so this must cost no restart
+            # The job has had no fault, so skip the plain retry, which would use up a restart.
+            self._state = RetryState(RetryStage.SUSPECTED)
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
@@ -228,6 +237,7 @@ class EarlierOutput:
                 f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
             )
 
+        # Only a move into or out of ASIDE ends with a refusal.
         if retries.is_free(self._state, next_state):
             outcome = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
             subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
@@ -253,15 +263,21 @@ class EarlierOutput:
         return progress.has_resumed() or trainings[-1:] == ["trained"]
 
     def _describe(self, error: BaseException | None, progress: ScriptProgress, *, is_exit: bool) -> SetUpFailure:
+        """Collect the facts from which retries.py chooses the next stage.
+
+        It would rename the job's folders that the error names, or else those that look like output. But it renames none
+        if one holds a `needed` checkpoint, which the script can find only at its old path.
+        """
         errors = [] if error is None else report.chain(error)
-        named: frozenset[Path] = frozenset()
-        likely: frozenset[Path] = frozenset()
+        folders_in_error: frozenset[Path] = frozenset()
+        likely_outputs: frozenset[Path] = frozenset()
         with suppress(OSError):  # a folder that cannot be checked is not moved
-            folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
-            named = folders.named_by(" ".join(map(_summary, errors)))
-            likely = frozenset() if named or self.is_aside else folders.likely(sys.argv[1:])
-            if named and not (self._has_passed_before or self.is_aside):
-                named |= folders.likely(sys.argv[1:])  # or a folder per task might take an attempt per task
+            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
+            folders_in_error = own_folders.named_by(" ".join(map(_summary, errors)))
+            likely_outputs = frozenset() if folders_in_error or self.is_aside else own_folders.likely(sys.argv[1:])
+            if folders_in_error and not (self._has_passed_before or self.is_aside):
+                # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
+                folders_in_error |= own_folders.likely(sys.argv[1:])
 
         handover = self._handover
         zrun_resumes_framework = self._rank.settings.resume != "never" and any(
@@ -271,8 +287,8 @@ class EarlierOutput:
         can_resume = zrun_resumes_framework or handover.is_withheld or handover.passed is not None
         needs_files = not can_resume and not self._has_only_exports()
         return SetUpFailure(
-            named,
-            likely,
+            folders_in_error,
+            likely_outputs,
             says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),

@@ -1,8 +1,15 @@
 """Looks up what shows whether the script has resumed: the reads of all ranks, and the saves of earlier attempts.
 
-Both are in the *ledger*, the job's log of saves and loads, to which all ranks append. `earlier` has the files that it
-lists for earlier attempts. The `Handover` knows which checkpoint zrun has `passed` to the script, if any. A *reference*
-is a sample of the weights at a save, with which a load can be confirmed.
+Say that attempt 1 writes out/100/model.pt and out/100/optimizer.pt after step 100. Together these files are one *save*,
+SaveId(attempt=1, step=100). Its *reference* is a sample of the weights, with which a load can be confirmed. Attempt 2
+may then add these events to the *ledger*, the job's log of saves and loads, to which all ranks append:
+
+    resumed     a process has read one of the files before its first step, which counts as a load
+    read        it has read one after its first step, which proves nothing yet
+    warmed-up   such a late read has turned out to be a load
+
+The `Handover` knows which checkpoint zrun has `passed` to the script, if any. Its `is_shared(attempt)` says whether all
+nodes see the same ledger of that attempt, and so would come to the same answer.
 """
 
 from pathlib import Path
@@ -19,13 +26,15 @@ from zrun.watch.rank.context import RankContext
 class ResumeEvidence:
     """Writes this process's reads of checkpoints to the ledger, and finds those of the other processes there.
 
-    The ledger calls a read before the first step "resumed", and a later one "read". "warmed-up" confirms that a later
-    read was a load. The tracker shares `earlier` and `checkpoints`, and updates them as the script changes its files.
+    Two dicts list the files of earlier attempts by path, oldest first. The tracker updates them as the script runs:
+
+                        has                                        a file that the script replaces or deletes
+        `earlier`       all files, including logs                  is dropped
+        `checkpoints`   those of which a resume has to read one    stays
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, handover: Handover, earlier: Files) -> None:
         self.checkpoints = history.checkpoints(earlier)
-        """The files of which a resume has to read one."""
         self.references = References(ledger.node_dir, rank.rank)
         self.has_read_lookalike = False
         """The script was given a checkpoint, and has read another file that is named like this job's checkpoints."""
@@ -77,6 +86,7 @@ class ResumeEvidence:
         return True
 
     def _is_of_unread_save(self, file: SavedFile) -> bool:
+        """Files from the background have no SaveId, so among them a higher step stands for another save."""
         return file.save not in self._saves_read or (file.save is None and file.step > self._background_step)
 
     @property
@@ -112,19 +122,21 @@ class ResumeEvidence:
     # The saves of earlier attempts
 
     def newest_save_in(self, checkpoint: Path) -> SaveId | None:
+        """Return the save of the newest file at or below `checkpoint`, which may be a file or a folder."""
         save_ids = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
         return save_ids[-1] if save_ids else None
 
     def describe_resume(self, source: str, save_ids: list[SaveId], *, by_zrun: bool, after_warm_up: bool) -> Resume:
         """Return a resume from one of these saves, with the references that the verifier can compare it with."""
-        if self._handover.has_mixed_saves:  # a reference may have the weights of another group
+        # If several trainings ran at once, their SaveIds coincide, so a reference may be another training's.
+        if self._handover.has_mixed_saves:
             save_ids = []
         candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}
         shared = all(self._handover.is_shared(save.attempt) for save in candidates)
         return Resume(source, candidates, by_zrun=by_zrun, shared=shared, after_warm_up=after_warm_up)
 
     def may_load_later(self) -> bool:
-        """Whether a checkpoint is left whose later load would show, or which the script has been told to load."""
+        """Whether a save is left that the script was told to load, or whose load a reference could confirm."""
         remaining_saves = {file.save for path, file in self.checkpoints.items() if path in self._earlier}
         if not remaining_saves:
             return False
@@ -134,8 +146,9 @@ class ResumeEvidence:
     def find_ignored_checkpoint(self) -> Path | None:
         """Return the newest checkpoint that the script could have read. A copy of the best model comes last."""
         # A file that has left `earlier` was there until this attempt replaced or deleted it.
-        paths = [path for path in reversed(self.checkpoints) if path not in self._earlier or _is_usable(path)]
-        return min(paths, key=saves.named_best, default=None)
+        newest_first = [path for path in reversed(self.checkpoints) if path not in self._earlier or _is_usable(path)]
+        # The key is lowest for a path that is not named as the best, and `min` takes the first of those.
+        return min(newest_first, key=saves.named_best, default=None)
 
 
 def _is_usable(path: Path) -> bool:
