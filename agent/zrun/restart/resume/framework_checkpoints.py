@@ -264,7 +264,7 @@ class FrameworkCheckpoints:
     def _begin(self, tracker: Tracker, call: Call) -> None:
         """On the leader: find the earlier training that `call` continues, take over its checkpoints, and record it."""
         begun_ids = _taken.setdefault(tracker, set())
-        self._auto_resume_mark = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
         earlier = call_matching.replay(tracker.entries, self._rank.rank)
         call = call_matching.follow_edits(call, earlier)
         self._call = call
@@ -594,7 +594,7 @@ class FrameworkCheckpoints:
             self._rank.say(f"resuming from {path}")
         # What a finished training's checkpoint lacks matters only if steps are left. `track_model` then reports it.
         if not checkpoint["finished"]:
-            self._report_lacks()
+            self._report_inexact_resume()
 
     def call_failed(self, error: Exception) -> None:
         """Note that the call of `train()` or `fit()` has raised, which may be due to the chosen checkpoint."""
@@ -603,7 +603,7 @@ class FrameworkCheckpoints:
         if self.on_failure is not None:
             self.on_failure(error)
 
-    def _report_lacks(self) -> None:
+    def _report_inexact_resume(self) -> None:
         if self._chosen and self._chosen["lacks"]:
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,
@@ -617,7 +617,7 @@ class FrameworkCheckpoints:
         self._is_loading = False
         chosen = self._chosen or {}
         if chosen.get("finished"):
-            self._report_lacks()
+            self._report_inexact_resume()
 
         with self._guard:  # a load overwrites the groups, but not the defaults
             defaults = settings.of_groups((getattr(optimizer, "defaults", {}) for optimizer in optimizers), "optimizer")
@@ -729,7 +729,7 @@ class FrameworkCheckpoints:
 
 
 @functools.cache
-def _take_mark(mark: Path) -> Path | None:
+def _consume_mark(mark: Path) -> Path | None:
     """Remove the mark, which counts for this attempt only. Return it if it existed."""
     with suppress(OSError):
         mark.unlink()

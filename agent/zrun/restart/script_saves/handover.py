@@ -175,7 +175,7 @@ class Handover:
         is_export = self.newest is not None and self.newest.is_export
         return is_export and any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
 
-    def _has_state_left(self) -> bool:
+    def _can_fall_back_to_state(self) -> bool:
         """Whether the job can fall back to zrun's own state.
 
         Say that zrun's state is of step 90, and the script's save of step 100. Attempt 2 then leaves the state unused,
@@ -258,7 +258,7 @@ class Handover:
         After the last value, a job falls back to zrun's state, or starts over if the save is only an export.
         Otherwise it fails, and keeps its checkpoint.
         """
-        can_go_on = self._has_state_left() or (self.passed is not None and self.passed.is_export)
+        can_go_on = self._can_fall_back_to_state() or (self.passed is not None and self.passed.is_export)
         is_final = self._try.last and not can_go_on
         summary = f"the script did not resume with {self._filled}"
         if has_read:  # the error may come from the load, or be a bug of the code that follows it

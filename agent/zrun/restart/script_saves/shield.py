@@ -131,9 +131,9 @@ class Shield:
                 continue
 
             place = folder / path.name
-            if self._forced or place not in _noted:
+            if self._forced or place not in _places_in_ledger:
                 self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
-                _noted.add(place)
+                _places_in_ledger.add(place)
             with suppress(OSError):
                 self._held[path] = kept_files.keep(path, [place], means)
                 return
@@ -171,7 +171,7 @@ class Shield:
             self._extras.ledger.append(event, step=self._step, **fields)
 
 
-_noted: set[Path] = set()
+_places_in_ledger: set[Path] = set()
 """The places that are in the ledger. A program may list its folder after every step."""
 
 

@@ -135,7 +135,7 @@ class Tracker:
         run = RunFolder(run_dir.resolve())
         self.ignored = [run.audit, run.batches]
         """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
-        self._saved_after: set[int] = set()
+        self._open_save_steps: set[int] = set()
         """The steps after which this rank has written something, until it has completed another one."""
         self._state_folder: Path | None = None
         """The folder of the save in progress. Other files that appear there may belong to it."""
@@ -204,7 +204,7 @@ class Tracker:
         is_named_like_save = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
         is_new = self.resumption.stepped and self._is_tracked(path) and not path.exists()
         if is_named_like_save and is_new and not file_types.is_temporary(path):
-            self._append_part("made", path)
+            self._enter_in_save("made", path)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
         if kind is Kind.STATE and self._is_tracked(path):
@@ -303,7 +303,7 @@ class Tracker:
         save = async_save.id if async_save else self._current_save()
         self._written[path] = save
         is_new = not path.exists()
-        self._append_part("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
+        self._enter_in_save("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
 
         if async_save is not None:
             async_save.has_files = True
@@ -333,9 +333,9 @@ class Tracker:
         is_scratch = staged is not None and path.is_relative_to(staged.folder)
         return not is_scratch and not any(map(path.is_relative_to, self.ignored))
 
-    def _append_part(self, event: str, path: Path, **fields: Any) -> None:
+    def _enter_in_save(self, event: str, path: Path, **fields: Any) -> None:
         step = self._step_of(path)
-        self._saved_after.add(step)
+        self._open_save_steps.add(step)
         self.ledger.append(event, path=str(path), step=step, **fields)
 
     def before_update(self, _optimizer: object) -> None:
@@ -349,13 +349,13 @@ class Tracker:
             with self.guard, self.paused():
                 self.resumption.before_update()
 
-        if not self._saved_after:
+        if not self._open_save_steps:
             return
         self._state_folder = None
         self.open_save.training_continues()
         steps_being_written = {save.step for save in self._async_saves.ids()}
-        for step in sorted(step for step in self._saved_after - steps_being_written if step < self._training.step):
-            self._saved_after.discard(step)
+        for step in sorted(step for step in self._open_save_steps - steps_being_written if step < self._training.step):
+            self._open_save_steps.discard(step)
             if self.active:
                 with self.guard, self.paused():
                     self.ledger.append("continued", step=step)
@@ -382,7 +382,7 @@ class Tracker:
         """Call from any thread. The files that another process has written are recorded only now."""
         try:
             if not succeeded:
-                self._saved_after.discard(save.id.step)  # so that it never counts as finished
+                self._open_save_steps.discard(save.id.step)  # so that it never counts as finished
             elif not save.has_files and self.rank.rank == 0:
                 for path in sorted(files_of(save.folder)):
                     self.earlier.pop(path, None)

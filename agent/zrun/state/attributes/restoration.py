@@ -113,7 +113,7 @@ class Restoration:
         for path in sorted(self._records, key=self._restore_order):
             owner_path = _split(path)[0]
             record = self._records[path]
-            if path in self.restored or self._is_left(path):
+            if path in self.restored or self._is_left_to_script(path):
                 continue
             if owner_path in missing_by_owner and _is_plain(record):
                 causes_of_start_over.add(missing_by_owner[owner_path])
@@ -199,14 +199,14 @@ class Restoration:
         record = self._records[path]
         if "omitted" not in record or path in set_up or record.get("set_up"):
             return False
-        return not record["omitted"].endswith(TOO_LONG) and not self._is_left(path)
+        return not record["omitted"].endswith(TOO_LONG) and not self._is_left_to_script(path)
 
     def _is_saved(self, owner: Any, key: str) -> bool:
         name = next((name for name, candidate in self._owners.items() if candidate is owner), None)
         record = self._records.get(f"{name}.{key}", {"omitted": ""})
         return "omitted" not in record and not is_clock(record.get("tensors"))
 
-    def _is_left(self, path: str) -> bool:
+    def _is_left_to_script(self, path: str) -> bool:
         """Decide whether the attribute keeps the value that the script gives it, and note why."""
         owner_path, key = _split(path)
         owner = self._owners.get(owner_path)
