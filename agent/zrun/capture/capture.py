@@ -162,7 +162,11 @@ class Capture:
 
     @property
     def _sequence(self) -> StateSequence:
-        """The job's series of snapshots and checkpoints. Its `open()` returns the means to exchange among ranks."""
+        """The job's series of snapshots and checkpoints.
+
+        Its `saver`, the StateSaver, writes and loads the states, whereas `self._saver` decides when to save.
+        Its `open()` returns the collectives among the ranks.
+        """
         return self.rank.part(StateSequence)
 
     @property
@@ -219,16 +223,21 @@ class Capture:
     def _step_counted(self, step: int) -> None:
         if self._stage in {_CaptureStage.OFF, _CaptureStage.REENTERING} or self._training.has_stopped:
             return
-        is_traced = True
+        leaves_step_open = True
         with self._guard:
             if self._repeats is not None and self._stage is _CaptureStage.SAVING:
                 self._check_repeated_step(self._repeats, step)
-            is_traced = self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
-        if not is_traced:
+            leaves_step_open = self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
+        if not leaves_step_open:
             self._end_step()
 
     def _trace_if_due(self, innermost: FrameType) -> bool:
-        """Start the trace to the safe point, if a save is due. Return False if the caller is to end the step now."""
+        """Start the trace to the safe point, if a save is due. Return whether the caller must leave the step open.
+
+        no nest is known yet, or the capture is off    True: there is no saver to call
+        a trace begins, or is still under way          True: `_arrived` will end the step
+        no save is due, or some rank cannot trace      False: the caller ends the step now
+        """
         if self._stage is _CaptureStage.SEARCHING:
             self._search(innermost)
         if self._stage in {_CaptureStage.SEARCHING, _CaptureStage.OFF}:
@@ -350,7 +359,7 @@ class Capture:
             raise RefusalError("neither DDP nor fully_shard makes all ranks step together")
 
     def _adopt(self, frame: FrameType) -> None:
-        """Begin to save, at the first safe point."""
+        """Begin to save, at the first safe point: choose the models, make the plan, and start both savers."""
         loops = self._loops
         ranks = self._sequence.open()
 
@@ -366,9 +375,10 @@ class Capture:
             models=[follow(loops.own, scopes, route) for route in models],
             optimizers=[follow(loops.own, scopes, route) for route in optimizers],
         )
-        reached = set(map(id, components.held().values()))
+        # Every optimizer that has stepped must be among the objects that the components save.
+        saved_ids = set(map(id, components.held().values()))
         stepping = optimizer_steps_of(self.rank).stepping()
-        if any(id(optimizer) not in reached and "param_groups" in vars(optimizer) for optimizer in stepping):
+        if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
             # `_take_baseline`, below, raises this refusal on all ranks together.
             self._loop_state.refusal = RefusalError("no variable leads to the optimizer")
 
@@ -433,18 +443,19 @@ class Capture:
         except RefusalError as changed:
             self.refuse(changed)
 
+        # The newest state counts only if it bears the id of this plan's training.
         ranks = self._sequence.open()
         newest = self._sequence.newest
-        values = newest.run_state if newest is not None else {}
-        state = values if values.get("training") == planned.training else None
+        newest_values = newest.run_state if newest is not None else {}
+        state = newest_values if newest_values.get("training") == planned.training else None
 
         # `reason` says why zrun's state is not to be used. It is None if the resume may go ahead.
         decision = choice.weigh_own_checkpoint(self.tracker, state) if self.rank.rank == 0 else None
         reason, needs_restart = ranks.broadcast_from_rank_zero(decision)
         if reason is None:
             self._has_checkpoint = ranks.on_any_rank(self.rank.rank == 0 and choice.has_own_checkpoint(self.tracker))
-            self._saved = values
-            return values
+            self._saved = newest_values
+            return newest_values
 
         declined = RefusalError(reason, lasting=False)
         if needs_restart:
@@ -461,6 +472,7 @@ class Capture:
         components = self._attach(models, optimizers)
         saver = self._sequence.saver
         try:
+            # The state must be this training's. No total of steps is given, and the rank serves as the data rank.
             restored = saver.restore({"training": self._plan.training}, None, components.strategy, self.rank.rank)
         except CheckpointError as error:
             if error.code in NOT_RESTORABLE and not isinstance(error, FrozenMissingError):
@@ -619,7 +631,7 @@ class Capture:
         # Empty objects replace all that refers to the script's models.
         sequence.saver.attach(TrainState())
         sequence.saver.policy = DiskPolicy()
-        sequence.use = Use.TAKEN  # the job's states are the loop's
+        sequence.use = Use.TAKEN  # no later training may save over the loop's states
         self._loop_state.held = dict
         self._loop_state.leave()
         self._components = None

@@ -95,10 +95,13 @@ class Shim:
     processes are killed before the shim exits.
 
     `control` is the socket for requests and messages, and `beats` the pipe for the agent's keepalives. If the agent
+    closes either one, it is gone: the shim kills everything, and exits. If it only stalls:
 
-    - closes either one, it is gone: the shim kills everything, and exits;
-    - is silent for `_lease_s`, or the node's lease runs out meanwhile, it has stalled: the shim kills the ranks. With
-      `_outlive`, it then keeps their snapshots for OUTLIVE_S, in case the agent comes back.
+    1. The shim waits until one of two leases runs out. `_lease_s` limits the agent's silence towards the shim. The
+       *node's* lease is with the coordinator, and `_renewer` tries to renew it meanwhile.
+    2. It sends "ending", and kills the ranks. Without `_outlive`, it then exits.
+    3. Otherwise it keeps their snapshots for up to OUTLIVE_S, and starts no rank.
+    4. An agent that recovers reads "ending", and acknowledges it with a "lease" request. Ranks may then start again.
 
     ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them, and OutputRelay copies the
     ranks' output.
@@ -130,13 +133,12 @@ class Shim:
         self._keepalive_sent_at = time.monotonic()
         self._lease_s = MAX_PAUSE_S
         self._renewer: LeaseRenewer | None = None
-        """Renews the node's lease with the coordinator while the agent stalls. None if the attempt has no lease."""
+        """None if the attempt has no lease with the coordinator."""
         self._agent_gone = ""
         """Why the agent counts as gone, or "" while it does not."""
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._outlive = False
-        """Whether to stay, with the snapshots, after killing the ranks of a stalled agent."""
         self._expired = False
         """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
@@ -202,6 +204,7 @@ class Shim:
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
 
+        # `turn` reports the processes that have started or exited, through `_send_after_output`.
         self._watch.turn([key.fd for key, _ in ready])
         self._watch.report_killed()
         self._clock.tick(time.monotonic())

@@ -71,18 +71,18 @@ class ChangedFiles:
         """The id of the training whose changes are being recorded."""
         self._state_step = 0
         self._recorded: set[Path] = set()
+        """The files whose change has been recorded since the latest state."""
 
         # For the set-up of a restart
-        """The files whose change has been recorded since the latest state."""
         self._earlier_changes: list[dict[str, Any]] = []
         """The ledger's changes from earlier attempts."""
         self._protected: set[Path] = set()
         """The paths that are copied before the set-up changes them."""
         self._attempt = 0
         self._copies: dict[Path, Path] = {}
+        """The path of each preserved file's copy, by the original's path."""
 
         # For the checks after a resume
-        """The path of each preserved file's copy, by the original's path."""
         self._ahead: dict[Path, _Ahead] = {}
         self._refuse: Callable[[RefusalError], NoReturn] | None = None
         self._is_exempt: Callable[[str], bool] = lambda _: False
@@ -184,6 +184,7 @@ class ChangedFiles:
             event.recreate()
 
     def _is_ahead(self, path: Path) -> bool:
+        """Return whether the file is still as the earlier attempt left it, and the loop has not passed that change."""
         ahead = self._ahead.get(path)
         return ahead is not None and self._training.step <= ahead.step and ahead.version == _version_of(path)
 

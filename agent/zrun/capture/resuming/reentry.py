@@ -1,11 +1,18 @@
 """Leads a restarted script back to the saved *pass*, or iteration, of each loop, and restores the state on the way.
 
-The script runs from its first line, with its loops edited to call a Reentry (rewriting.py). For a state that was taken
-in epoch 2 at batch 40:
+The script runs from its first line, with its loops edited to call a Reentry's hooks (rewriting.py). For a state that
+was taken in epoch 2 at batch 40, the edited script acts like this:
 
-    for epoch in range(9):                  enter(0) loads the state; skips(0) is true for epochs 0 and 1
-        lr *= 0.5                           the *prologue* runs again; enter(1) then restores `lr`
-        for i, batch in enumerate(loader):  skips(1) is true until `i` is 40, and then calls `_finish`
+    enter(0)                                         loads the state
+    for epoch in over(0, range(9)):
+        if skips(0): continue                        true for epochs 0 and 1
+        lr *= 0.5                                    the *prologue* runs again
+        enter(1)                                     restores the variables, and so `lr`
+        for i, batch in over(1, enumerate(loader)):
+            if skips(1): continue                    true until `i` is 40, and then calls `_finish`
+            ...
+        leave(1)
+    leave(0)
 
 `_finish` restores all variables, and compares them with the saved ones. If the resume cannot be exact, it is *refused*
 with a RefusalError, and the next attempt leaves the resume to the script.
@@ -345,25 +352,33 @@ class Reentry:
     def _is_saved_pass(self, frame: FrameType) -> bool:
         """Return whether the current loop has come to its saved pass. Raises RefusalError.
 
-        A loop that counts is judged by its integers, one over DataLoaders by their positions, and any other by its
-        item.
+        The first row that fits says how the pass is recognized:
+
+            the header                  example              the saved pass has
+            numbers its items           enumerate(loader)    the saved integers among the loop's targets
+            reads from DataLoaders      prefetch(loader)     all of its LoopPasses in place
+            is anything else            ["warm", "main"]     the saved item, and the feeders' saved counters
+
+        Whatever was not needed to recognize the pass is then checked.
         """
         integers, digest = mark_of(self._nest.levels[self._level], frame)
         saved_integers, saved_digest = self._mark()
         facts = self._facts if self._is_innermost else None
-        feeding = [] if facts is None else facts.feeding
+        saved_feeding = [] if facts is None else facts.feeding
         # The counters are the integer variables of the feeders' generators, as (position, numbers) for each.
-        counters = [] if facts is None else facts.counters
-        counters_agree = self._feeders is None or self._feeders.counters() == counters
+        saved_counters = [] if facts is None else facts.counters
+        counters_agree = self._feeders is None or self._feeders.counters() == saved_counters
         is_in_place = all(loop_pass.is_in_place for loop_pass in self._feeding)
 
         if headers.is_counted(self._layers):
             if integers != saved_integers:
                 return False
-        elif feeding:
+        elif saved_feeding:
             # A pass that spans epochs has more batches to serve than this epoch takes, so only the counters can tell.
-            is_told_by_counters = self._spans_epochs and counters_agree and any(numbers for _, numbers in counters)
-            if len(self._feeding) < len(feeding) or not (is_in_place or is_told_by_counters):
+            is_told_by_counters = (
+                self._spans_epochs and counters_agree and any(numbers for _, numbers in saved_counters)
+            )
+            if len(self._feeding) < len(saved_feeding) or not (is_in_place or is_told_by_counters):
                 return False
         elif digest == saved_digest and counters_agree:
             self._check_unique()
@@ -372,7 +387,7 @@ class Reentry:
 
         # Unless the passes are in place, the item is a stand-in. The loop's variables get the saved one in any case.
         has_other_item = is_in_place and digest != saved_digest
-        if len(self._feeding) < len(feeding) or not counters_agree or (has_other_item and not self._is_innermost):
+        if len(self._feeding) < len(saved_feeding) or not counters_agree or (has_other_item and not self._is_innermost):
             raise RefusalError(f"the loop at {self._place} does not give the same items again")
         if has_other_item:
             self._differences[Part.SAMPLES] = f"the loop at {self._place} gives other items than before"
@@ -381,17 +396,19 @@ class Reentry:
     def _check_unique(self) -> None:
         """Raise RefusalError unless the current item identifies its pass.
 
-        An item that comes twice would stop the skipping too early. A generator's variables tell its items apart.
+        In `for size in [8, 16, 8]`, the skipping would stop at the first 8 although the last was saved. So the item
+        must occur only once in a plain sequence, or come from a feeder, whose variables tell its items apart.
 
-        No state is taken in a loop's first pass, so if that matches, the items are alike.
+        A feeder is not trusted if nothing was skipped: no state is taken in a loop's first pass, so a match there shows
+        that the passes look alike.
         """
         source = self._layers[-1]
         if self._skipped and self._feeders is not None and self._feeders.scopes():
             return
-        is_plain = all(type(layer).__module__.startswith("tqdm") for layer in self._layers[:-1])
+        has_only_progress_bars = all(type(layer).__module__.startswith("tqdm") for layer in self._layers[:-1])
         has_known_type = type(source).__module__ in {"builtins", "collections", "torch", "numpy"}
         is_sequence = has_known_type and isinstance(source, Sized)
-        if is_plain and is_sequence:
+        if has_only_progress_bars and is_sequence:
             digests = [digest_of_item(item) for item in source]
             if digests.count(digests[self._skipped]) == 1:
                 return
@@ -453,6 +470,7 @@ class Reentry:
         assert self._loaded is not None
         assert self._state.loaded is not None
 
+        # 1. The skipping is over. Restore the variables, and then the positions of the iterators among them.
         host = self._host
         host.passes.before_read = None
         host.passes.end_serving()
@@ -461,16 +479,19 @@ class Reentry:
         assert restorer is not None
         self._check_layers(restorer)
 
-        # The loaders that were between two passes, each named by the index of its node in the graph.
+        # 2. Restore the loaders that were between two passes. Each is named by the index of its node in the graph.
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         host.passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
         self._restore_variables(frame, final=True)  # reading batches again may have changed values
+
+        # 3. Undo the prologue's effects on buffers and random generators, and compare all with the saved state.
         self._components.undo_prologue(self._loaded)
         rng.apply(self._generators)
         self._compare(frame)
         self._prologue_files.end()
 
+        # 4. Agree with the other ranks on the outcome, put the files back, and hand over to the saving.
         history = self._state.history
         history.changed = set(self.changed)
         history.large.changed = set(self._facts.changed_large)
@@ -528,9 +549,10 @@ class Reentry:
         self._layers = []
         self._all_layers = []
 
-    # For the Restorer
+    # Called by the GraphRestorer
 
     def is_reading(self, value: Any, name: str) -> bool:
+        """Return whether a live value is a reading of this process's clock, such as `time.time()`."""
         return self._state.history.clocks.clock_of(value, object, name) is not None
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
@@ -552,7 +574,7 @@ def _is_setting(holder: Node, path: str) -> bool:
     mistake such a change for an edit of the set-up. A path with one dot, such as `main.lr`, is a variable.
     """
     is_variable = holder["kind"] == Kind.SCOPE or (path.count(".") == 1 and "[" not in path)
-    is_near = holder["path"].count(".") == 1 and "[" not in holder["path"]
+    holder_is_variable = holder["path"].count(".") == 1 and "[" not in holder["path"]
     name_of_class = holder["shape"][1] if holder["kind"] in {Kind.OBJECT, Kind.DICT} else ""
-    is_in_settings = name_of_class.endswith(_SETTINGS_CLASSES) or (is_near and name_of_class == "dict")
+    is_in_settings = name_of_class.endswith(_SETTINGS_CLASSES) or (holder_is_variable and name_of_class == "dict")
     return is_variable or is_in_settings or bool(_SETTINGS_NAMES.search(path))

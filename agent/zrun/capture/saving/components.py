@@ -37,7 +37,7 @@ from zrun.watch.rank.parallelism import strategy_of
 
 
 class _ComponentSearch(Walker):
-    """Finds modules and optimizers. The context of what it yields is its route."""
+    """Finds modules and optimizers. The Walker calls the overrides `items` and `members` to learn what to enter."""
 
     def __init__(self, own: OwnCode) -> None:
         super().__init__()
@@ -50,6 +50,7 @@ class _ComponentSearch(Walker):
             for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
                 # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
                 if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
+                    # For `trainer.nets[0]`, `root` is the entry of `trainer`, and `rest` has the keys "nets" and "0".
                     root, *rest = [entry, *entry.holders()][::-1]
                     yield [scope.name, names[root.path], *(_step_of(link.key) for link in rest)], entry.value
 
@@ -99,8 +100,8 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
         if isinstance(module, nn.Module)
         and any(id(module) in early_ids or id(part) in trained_ids for part in module.parameters())
     ]
-    inner = {id(child) for _, module in modules for child in module.children()}
-    models = [route for route, module in modules if id(module) not in inner]
+    submodule_ids = {id(child) for _, module in modules for child in module.children()}
+    models = [route for route, module in modules if id(module) not in submodule_ids]
     return models, [route for route, optimizer in optimizers if id(optimizer) not in wrapped_optimizer_ids]
 
 
@@ -156,9 +157,13 @@ class LoopComponents(TrainState):
             raise RefusalError(obstacles[0])
 
     def held(self) -> dict[str, Any]:
-        """Return the modules, optimizers, tensors and storages that it saves, by names that a restart has too."""
+        """Return the objects that it saves, so that the graph can refer to them by names that a restart has too.
+
+        The names have these forms: "module COMPONENT/MODULE", "optimizer NAME", a tensor's name from `_tensors`, and
+        "storage TENSOR" for that tensor's memory.
+        """
         objects: dict[str, Any] = {}
-        # `_named` indexes each model's modules and tensors anew, and returns those indexes.
+        # TrainState's `_named` indexes each model's modules and tensors anew, and returns those indexes.
         for component, index in self._named().items():
             for name, module in (index.modules | index.wrappers).items():
                 objects[f"module {component}/{name}"] = module

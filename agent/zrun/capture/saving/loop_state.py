@@ -90,10 +90,12 @@ def digest_sources(history: History) -> dict[str, int]:
 
 
 class LoopState:
-    """Between `reach` and `leave`, the script is at the top of the step loop, and the state can be taken.
+    """A part of the TrainState, which calls `state_dict` and `load_state_dict`. A save goes like this:
 
-    It is taken only when the TrainState asks for it, so that the time counts towards the cost of the snapshot. A
-    refusal is kept in `refusal`, because the TrainState's callers turn every error into a failed snapshot.
+    1. At the top of the step loop's body, the *safe point*, Capture calls `reach`, which keeps the loop's frame.
+    2. If a snapshot or checkpoint follows, `state_dict` takes the state, so that the time counts towards its cost.
+    3. The saver checks `refusal`. It cannot catch the error, which the saving code turns into a failed snapshot.
+    4. `leave` releases the frame and the state.
     """
 
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
@@ -223,8 +225,12 @@ class LoopState:
     def _check_headers(self, now: Mapping[Watched, Any]) -> None:
         """Refuse an inner loop whose header names a value that may have changed since that loop began.
 
-        A resume evaluates `range(count)` again with the saved `count`, which is wrong if the loop's body has changed
-        it. Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
+            for epoch in range(9):
+                count = 10 * epoch        fine: `count` stays the same while the inner loop runs
+                for i in range(count):
+                    shrink()              refused if it changes `count`: a resume would build a shorter range
+
+        Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
         only the outer loops can assign. `now` has a fingerprint of each value that a header names.
         """
         previous_marks, before = self._previous
@@ -241,12 +247,12 @@ class LoopState:
             if models:
                 raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
             # The outer loops explain a change only if one of them has moved on since the previous survey.
-            is_same_run = previous_marks[:number] == self.marks[:number]
+            is_same_epoch = previous_marks[:number] == self.marks[:number]
             for place in changed:
                 is_named = place.name in (header.variables if place.is_variable else header.attributes)
                 # `is_late`: the training loops assign the variable. `shared`: some function declares it global or
                 # nonlocal, and so might assign it from the inner loop.
-                is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_run
+                is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_epoch
                 if is_named and not is_of_outer_loop:
                     raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
 

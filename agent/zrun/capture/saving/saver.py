@@ -33,12 +33,16 @@ _REPORT_S: Final = 2.0
 
 
 class LoopSaver(Saver, DiskPolicy):
-    """Saves into the job's series of snapshots and checkpoints, the StateSequence. Each step, on every rank:
+    """Decides when the StateSaver, `_saver`, writes a snapshot or a checkpoint. Each step, on every rank:
 
-        is_due           Capture asks when the step is counted. If no save is due, the step ends at once.
-        arrive           Capture calls it where the trace has ended.
-        snapshot, save   Training calls them as it ends the step.
-        depart           Capture calls it after the step has ended.
+    1. Capture asks `is_due` when the step is counted. If no save is due, it leaves out 2.
+    2. Capture traces to the safe point, and calls `arrive`.
+    3. Training ends the step with the overrides of Saver: `snapshot`, `save_requested` if a save was requested, and
+       `save`. In a stop, it trains another step and calls `save` again for as long as `delays_stop` is true.
+    4. Capture calls `depart`.
+
+    Before a checkpoint that nobody has requested, the StateSaver asks `wants_timed_save` or `has_room`, the overrides
+    of DiskPolicy.
 
     A stop has up to three stages, because zrun may later refuse to resume from its state:
 
@@ -124,9 +128,9 @@ class LoopSaver(Saver, DiskPolicy):
         return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
 
     def _precedes_failure(self) -> bool:
-        """Return whether this is one of the last two steps before an earlier attempt's exception.
+        """Return whether this is one of the last two steps before an earlier attempt's exception, which may recur.
 
-        The last step before an exception may end its epoch, so the one before it gets a snapshot too.
+        `save_at` is the last of them. If it ends its epoch, it has no safe point, so the one before is saved too.
         """
         save_at = self._rank.settings.save_at
         return save_at is not None and 0 <= save_at - self._training.step <= 1

@@ -64,6 +64,12 @@ class Header:
 def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
     """Collect the names in a header, and in the functions that it may call. `texts` has the script's files.
 
+    For `range(steps(args))`, with `def steps(config): return config.total // SIZE`:
+
+        variables    range, steps, args, SIZE
+        attributes   total
+        calls        range, steps
+
     In an outermost `range(start, epochs)`, `start` does not count, because a resume finds the epoch by its number.
     """
     nodes = list(_relevant(loop.iter, skips_start=is_outermost))
@@ -228,7 +234,8 @@ def keeps_state(layer: Any, *, is_saved: bool) -> bool:
 def _carries_variables(code: CodeType) -> bool:
     """Whether a generator computes a value between its items, and keeps it for later without yielding it.
 
-    An example is `size` in `while True: yield data[:10]; size += 1`.
+    An example is `size` in `while True: yield data[:10]; size += 1`. Such a variable is assigned in or after the first
+    statement that yields, and is no `for` target. At some `yield`, it is still needed, but is no part of the item.
     """
     function = syntax.source_of(code.co_filename).scope_of(code)
     if not isinstance(function, ast.FunctionDef):
@@ -236,8 +243,8 @@ def _carries_variables(code: CodeType) -> bool:
 
     from_first_yield = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))
     nodes = [node for statement in from_first_yield for node in ast.walk(statement)]
-    counters = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
-    computed = syntax.stored_names(from_first_yield) - counters
+    loop_targets = syntax.stored_names(node.target for node in nodes if isinstance(node, ast.For))
+    computed = syntax.stored_names(from_first_yield) - loop_targets
     for node in nodes:
         if isinstance(node, (ast.Yield, ast.YieldFrom)):
             live = liveness.live_at(code, code.co_filename, node.lineno)

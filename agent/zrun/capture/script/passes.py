@@ -47,7 +47,8 @@ from zrun.watch.steps.training import StepSource, training_of
 _ATTRIBUTE: Final = "_zrun_pass"
 """The attribute of torch's iterator that holds its pass.
 
-A table would keep a loader with persistent workers alive, because that refers to its key.
+A WeakKeyDictionary would never drop an entry with persistent workers, because its value would keep its key alive:
+pass -> loader -> iterator.
 """
 _CALLER_DEPTH: Final = 16
 _SETTINGS_DEPTH: Final = 3
@@ -61,7 +62,7 @@ class _NoOtherLoaders(OtherLoaders):
 
 
 class _Reader(EpochReader):
-    """An EpochReader that keeps what it finds in `difference`, so that the resume can decide on it."""
+    """Overrides EpochReader's two reports of a failed replay, to keep them in `difference` for the resume to judge."""
 
     _order_class = RewoundOrder
 
@@ -77,7 +78,14 @@ class _Reader(EpochReader):
 
 
 class LoopPass:
-    """One pass over a loader, from `iter(loader)` on."""
+    """One pass over a loader, from `iter(loader)` on. A new pass reads at once, and a restored one may serve first.
+
+    state      reader   recent    unserved   `next(iterator)` gives
+    serving    set      batches   above 0    a batch of `recent`
+    in place   set      1 batch   0          that batch again, until `end_serving`
+    reading    set      empty     0          the loader's next batch
+    ended      None     empty     0          StopIteration
+    """
 
     def __init__(self, reader: EpochReader, loader: Any) -> None:
         self.loader = loader
@@ -93,7 +101,7 @@ class LoopPass:
         """The lines on the stack at its latest read."""
 
         self.restored: int | None = None
-        """Which of the saved passes it continues."""
+        """The index of the saved pass that it continues, or None for a new pass."""
         self.successor: Any = None
         """The iterator that does the reading, if a resume has had to create another."""
         self.unserved = 0
@@ -113,9 +121,17 @@ class LoopPass:
         return any(caller is code and line in lines for caller, line in self.callers)
 
     def serve(self) -> Any:
-        """Return the next batch of those that had been read, or the last again."""
+        """Return the next batch of those that had been read, or the last again.
+
+        The oldest kept batch is repeated until only the others remain to be served. After a save at batch 40:
+
+            read       recent before it   gives
+            1 to 37    38, 39, 40         38, and keeps it
+            38         38, 39, 40         38, and drops it
+            39         39, 40             39, and drops it
+            40 and on  40                 40, and keeps it
+        """
         self.unserved = max(0, self.unserved - 1)
-        # The oldest kept batch stands in until the reads that remain match the other kept batches.
         return self.recent.popleft() if len(self.recent) > max(1, self.unserved) else self.recent[0]
 
 
@@ -125,9 +141,10 @@ def pass_of(iterator: Any) -> LoopPass | None:
 
 
 def _premises_of(loader: Any) -> dict[str, Any]:
-    """Return what a pass takes from its loader at its beginning. A resume begins it again, with later values.
+    """Return the values that must not change during a pass, because a resume would begin it again with the new ones.
 
-    Each key completes the message "training changes ...", which `state_of` raises if its value has changed.
+    They are the samplers' contents and, if workers have copied the dataset, its settings. Each key describes its value
+    for the user: if that changes, `state_of` refuses with "training changes KEY".
     """
     name = type(loader.dataset).__name__
     premises: dict[str, Any] = {}
@@ -166,7 +183,10 @@ def _counters_of(loader: Any) -> list[dict[str, int]]:
 
 
 def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
-    """Set the integers of a loader's stream, or those of its samplers, which releases up to 0.4.0 saved here."""
+    """Give a loader's stream the integers that it had before the saved pass began.
+
+    For a loader without a stream, `counters` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.
+    """
     sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
     for source, saved in zip(sources, counters, strict=False):
         for name in saved.keys() & dict_of(source).keys():
@@ -328,7 +348,15 @@ class Passes:
         """Continue the saved pass `number`, and return an iterator that reads from it.
 
         That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it first serves stand-ins
-        for the batches that had been read.
+        for the batches that had been read. After a save at batch 40, the EpochReader does this:
+
+        1. `prepare` restores the loader's workers. Its argument, an epoch, matters only for saves of old releases.
+        2. `begin_epoch` sets the random generators as they were before `iter(loader)`.
+        3. `replay` makes its first read from `_Replay`, which calls `iter(loader)` and sets the generators as they were
+           before batch 1, so that the sampler shuffles alike. With `by_index`, that read skips 37 batches unloaded, and
+           gives batch 38. A stream cannot skip, and is read again.
+        4. `replay` reads batches 39 and 40, each with the generators that were recorded before it, and compares batch
+           40 with the saved digest.
         """
         # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
@@ -343,7 +371,8 @@ class Passes:
             reader.prepare(0)
             reader.begin_epoch()
             replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
-            # A loader with a length must not yield more batches than that.
+            # To give up is to stop rereading a stream whose order has changed, which makes its epoch longer. That is
+            # not allowed if the loader has promised a length.
             reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
             successor = _begin_again(loader) if replay.iterator is None else replay.iterator
         finally:
@@ -385,14 +414,14 @@ def _begin_again(loader: Any) -> Any:
 class _Replay(Iterator[Any]):
     """The iterator through which an EpochReader returns to its saved batch. It keeps the last batches for serving.
 
-    Usually it begins the pass only at its first read, when the reader has prepared the skipping. It then sets the
-    random generators to `first_read`, so that the sampler shuffles as before.
+    Usually it calls `iter(loader)` only at its first read, because the reader's skipping is in force only then.
 
-    The reader itself sets the generators for the last `RECORDED` reads. `is_reread` says that the pass's first read is
-    among them. The pass then begins at once, while the generators are still those of its start.
+    `is_reread` means that at most `RECORDED` batches were read. The reader then sets the generators even before the
+    first read. So `iter(loader)` is called at once, while they are still those of the pass's start.
     """
 
     RECORDED: Final = 2
+    """The reader records the generators before this many last reads: a prefetcher loads a batch one read early."""
 
     def __init__(self, loader: Any, first_read: dict[str, Any] | None, *, is_reread: bool) -> None:
         self.iterator: Any = None

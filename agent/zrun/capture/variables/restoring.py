@@ -82,8 +82,13 @@ class _Tripwire(torch.autograd.Function):
 class GraphRestorer:
     """Makes one pass over the graph, in three stages.
 
-    First it pairs nodes with live values. Then `value_of` chooses or makes the value of each node. Last, `_fill` gives
-    each value its items and attributes. Because filling comes last, values may refer to each other in cycles.
+    Say that `stats = {"losses": [0.5], "best": Meter()}` was saved, and that the set-up has made `{"losses": []}`:
+
+    1. `_pair` pairs the nodes of the dict and the list with the live ones. The Meter's node finds no partner.
+    2. `value_of` chooses each node's value: the live dict, the live list, and a new Meter without attributes.
+    3. `_fill` puts 0.5 into the list, the Meter into the dict, and the saved attributes into the Meter.
+
+    A value exists before it is filled, so values may refer to each other in cycles.
 
     A resume makes several passes while the script's loops skip to their saved iterations. Only a `final` pass, after
     the skipping, moves iterators, because until then the loops advance them.
@@ -259,7 +264,15 @@ class GraphRestorer:
         return None if any(item is MISSING for item in items) else items
 
     def _make(self, node: Node, paired: tuple[Any, View] | None) -> Any:
-        """Return the paired value if it can take the node's state, or else a new one. That may be MISSING."""
+        """Return the paired value if it can take the node's state, or else a new one. That may be MISSING.
+
+        kind                       the live value serves             otherwise
+        storage, array, buffer     if it can be overwritten          new memory, except for a buffer
+        list, dict, object, ...    always, and `_fill` changes it    `build` makes an empty one
+        tuple, iterator, ...       if it holds the right items       `assemble` makes one from the items
+
+        A tensor's only item is its storage, and that of a PASS is its loader.
+        """
         kind = node["kind"]
         live, view = paired or (MISSING, None)
         if kind in _MOVING and not self._final:
@@ -294,6 +307,7 @@ class GraphRestorer:
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
         """Return a storage, array or buffer with the saved bytes. The live one is overwritten if it owns its memory."""
+        # "within" is [node, offset] if the memory lay inside another node's, as after `torch.from_numpy`.
         if "within" in node:
             owner_index, _ = node["within"]
             if (owner := self.value_of(owner_index)) is not MISSING:
@@ -433,7 +447,8 @@ class GraphRestorer:
     def _fill_cache(self, node: Node, cache: Any) -> None:
         """Refill an `lru_cache` by repeating its saved calls.
 
-        The next pass pairs the results. The calls need complete arguments, so they wait for a final one.
+        Only a `final` pass does that, because the calls' arguments must be restored first. The pass after it then pairs
+        the new results with the saved ones.
         """
         calls = [self._resolve(call) for call in node["keys"]]
         if self._final and not any(call is MISSING for call in calls):
@@ -464,8 +479,8 @@ class GraphRestorer:
         if graph.is_left(reference):
             return current
         if graph.is_clock(reference):
-            keeps_own = current is not MISSING and self._resume.is_reading(current, name)
-            return current if keeps_own else clocks.reading(*reference[graph.CLOCK])
+            has_live_reading = current is not MISSING and self._resume.is_reading(current, name)
+            return current if has_live_reading else clocks.reading(*reference[graph.CLOCK])
 
         value = self._resolve(reference, current)
         if graph.is_node(reference) or current is MISSING or value is MISSING or _are_same([current], [value]):

@@ -99,8 +99,12 @@ class GraphSurvey(Walker):
     A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
     loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
 
-    For each value, the Walker yields an entry, `_add` describes it, and `_link` puts its children into `_inside`. The
-    Walker then fetches those through `items` and `members`.
+    `items`, `members` and `of_object` override the Walker's. For `losses = [0.5, best]`:
+
+    1. As the scope is described, `_reference` reserves an empty node for the list.
+    2. The Walker yields an entry with the list and its path, and `_add` fills the node in.
+    3. `_link` gives it the items `[0.5, [7]]`, which reserves node 7 for `best`, and leaves `best` in `_inside`.
+    4. The Walker asks `items` and `members` what the list holds, gets `best`, and later yields that as in 2.
     """
 
     max_depth = 256
@@ -205,7 +209,7 @@ class GraphSurvey(Walker):
                 self._follow([(f"{scope.name}.{name}", member) for name, member in self._add_scope(scope).items()])
 
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
-        """Return the items for the walk to follow. It takes the length of their holder, so only containers have any."""
+        """Return the (label, item) pairs that `_link` has left for the walk, or None if there are none."""
         inside = self._inside.get(id(entry.value))
         return inside[0] if inside is not None and inside[0] else None
 
@@ -368,19 +372,19 @@ class GraphSurvey(Walker):
         if is_set and history.first.setdefault(f"{entry.path} (members)", view.shape) != view.shape:
             raise refuse_value(entry.path, "is a set of objects that training changes")
 
-        now = id(entry.value), view.shape
+        id_and_shape = id(entry.value), view.shape
         if not history.has_baseline:
-            history.fixed |= {entry.path: now, id(entry.value): now}
+            history.fixed |= {entry.path: id_and_shape, id(entry.value): id_and_shape}
             return
         if self._is_late:
             return
 
         subject = f"is a {type(entry.value).__name__} that training has"
-        first = history.fixed.get(entry.path)
-        if first is None and id(entry.value) not in history.fixed:
+        at_baseline = history.fixed.get(entry.path)
+        if at_baseline is None and id(entry.value) not in history.fixed:
             raise refuse_value(entry.path, f"{subject} created, and that a resume could not create again")
         # It is the same object as at the baseline, but with another shape.
-        if first is not None and first[0] == now[0] and first != now:
+        if at_baseline is not None and at_baseline[0] == id_and_shape[0] and at_baseline != id_and_shape:
             raise refuse_value(entry.path, f"{subject} changed, and that a resume could not change again")
 
     # Contents
@@ -400,9 +404,12 @@ class GraphSurvey(Walker):
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
-        """Return the digest of a large value, or None if it must be saved. The baseline saves nothing, and gets "".
+        """Return the digest of a large value, or None if it must be saved.
 
-        What only the loops' variables reach is always saved, because the set-up need not make it.
+        at the baseline                     "", because nothing is saved yet
+        only late variables reach it        None, because the set-up need not make it
+        training has changed it             None
+        otherwise                           its digest, which the value from a restart's set-up must match
         """
         large = self._history.large
         if self._history.has_baseline:

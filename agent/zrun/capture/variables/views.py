@@ -224,12 +224,12 @@ class Viewer:
     def _of_random(self, value: Any) -> View:
         state = worker_generators.read(value)
         content = [state.words.hex(), state.rest]
-        bits = getattr(value, "bit_generator", value)
-        seed = getattr(getattr(bits, "seed_seq", None), "state", None)
+        bit_generator = getattr(value, "bit_generator", value)
+        seed = getattr(getattr(bit_generator, "seed_seq", None), "state", None)
         if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
             # NumPy spawns further generators from the seed sequence, so that is state too.
             content.append(json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist())))
-        shape = [*name_of(type(value)), type(bits).__name__, str(getattr(value, "device", ""))]
+        shape = [*name_of(type(value)), type(bit_generator).__name__, str(getattr(value, "device", ""))]
         return View(Kind.RANDOM, shape, content, members=_attributes(value))
 
     def _of_memory(self, value: Any) -> View:
@@ -246,23 +246,30 @@ class Viewer:
         if id(value) in self._held:
             return View(Kind.HELD, self._held[id(value)], value.requires_grad, members=members)
 
-        described = [name_of(type(value)), str(value.dtype), list(value.shape)]
+        class_dtype_size = [name_of(type(value)), str(value.dtype), list(value.shape)]
         if is_sharded(value):
-            return View(Kind.SHARDED, [*described, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
+            return View(Kind.SHARDED, [*class_dtype_size, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
         if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
-            shape = [*described, list(value.stride()), value.storage_offset(), not value.is_leaf]
+            shape = [*class_dtype_size, list(value.stride()), value.storage_offset(), not value.is_leaf]
             return View(Kind.TENSOR, shape, value.requires_grad, items=[value.untyped_storage()], members=members)
         # A tensor subclass that keeps its data in inner tensors, such as a quantized weight.
         if is_wrapper(value):
-            return View(Kind.FIXED, described, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]])
+            return View(
+                Kind.FIXED, class_dtype_size, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]]
+            )
         if value.layout is torch.sparse_coo:
-            return View(Kind.FIXED, described, items=[value._indices(), value._values()])  # noqa: SLF001
+            return View(Kind.FIXED, class_dtype_size, items=[value._indices(), value._values()])  # noqa: SLF001
         if value.is_meta:
-            return View(Kind.FIXED, described)
+            return View(Kind.FIXED, class_dtype_size)
         raise UnseenError(f"a {type(value).__name__} with the layout {value.layout}")
 
     def _of_callable(self, value: Any) -> View:
-        """View a callable. Closures and defaults count for the script's functions, and for a library's closures."""
+        """View a callable. Whether a function is looked into depends on its origin:
+
+        the script's function, or a library's closure   members: its closure's variables, defaults and attributes
+        a library's wrapper, as from `torch.no_grad()`  items: only the function that it wraps
+        any other function of a library                 only its name
+        """
         kind = type(value)
         if kind is MethodType:
             return View(Kind.METHOD, items=[value.__func__, value.__self__])
@@ -277,10 +284,10 @@ class Viewer:
             return _of_cache(value) if is_own or not _is_exported(value) else View(Kind.FIXED, [*name_of(value), 0])
 
         defining_module = str(value.__globals__.get("__name__"))
-        is_made_by_library = (
+        is_library_closure = (
             value.__closure__ and is_plain_library(defining_module) and "__wrapped__" not in vars(value)
         )
-        if (is_own and self._own.has(defining_module)) or is_made_by_library:
+        if (is_own and self._own.has(defining_module)) or is_library_closure:
             members = (members_of(value) or {}) | {f"{name}[attribute]": member for name, member in vars(value).items()}
             return View(Kind.FUNCTION, name_of(value), value.__code__.co_firstlineno, members=members)
         wrapped = vars(value).get("__wrapped__")
@@ -304,7 +311,11 @@ class Viewer:
 
 
 class _SetMembers:
-    """Describes each member of one set by all that it holds, in a way that is equal in every process."""
+    """Describes each member of one set by all that it holds, in a way that is equal in every process.
+
+    Objects hash by their addresses, so a restart could not tell which member is which. Such a set is only compared:
+    `{Tag("a"), Tag("b")}` gets a shape of two sorted strings, each "Tag DIGEST".
+    """
 
     def __init__(self, viewer: Viewer, held: Mapping[int, str], members: Any) -> None:
         self._viewer = viewer
@@ -332,6 +343,7 @@ class _SetMembers:
             return repr(atom)
         if id(value) in self._held:
             return self._held[id(value)]
+        # A cycle leads back to a value that is being digested, so name that by its depth.
         if id(value) in self._holders:
             return f"holder {self._holders.index(id(value))}"
         self._visits_left -= 1

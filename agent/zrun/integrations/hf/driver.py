@@ -104,8 +104,15 @@ class ManagedLoop:
         Trainer's checkpoint of a stream that the reader tracks   the reader, by reading and dropping batches
         any other checkpoint of Trainer's                         Trainer
 
-    Where the reader skips, `_take_over_skipping` disables Trainer's `skip_first_batches`, and `_return_to_batch` moves
-    the iterator at the first read. `has_callback` means that the script uses ZrunCallback, which makes the extra saves.
+    Say that zrun saved after 30 batches of epoch 2, with 100 steps per epoch and no accumulation:
+
+    1. `prepare_load` disables Trainer's loading, and `plan` writes step 230 into the stub.
+    2. `restore` loads zrun's state, and has `_skip_nothing` replace `skip_first_batches`.
+    3. Trainer enters epoch 2 and asks to skip 30 batches, but gets the whole loader back.
+    4. At its first read, `_return_to_batch` has the reader advance the iterator by 30 batches.
+
+    After a *resize*, a change of the global batch, `_resizer` converts the saved position to the new batches, and
+    `resize` applies that to Trainer. `has_callback` means that the script uses ZrunCallback, which makes extra saves.
     """
 
     def __init__(self, trainer: Any, managed: ManagedTraining, patches: Patches, *, has_callback: bool) -> None:
@@ -155,7 +162,10 @@ class ManagedLoop:
         self._drops_batches = False
         """The resume has no saved position, so it reads the batches that Trainer would skip."""
         self._awaited_function: str | None = None
-        """The function with which a resumed loop is expected to find its place in the data, until it has called it."""
+        """The function with which a resumed Trainer finds its place in the data, until the loop has called it.
+
+        If it is still set at the first read, the loop has found its place in a way that zrun does not know.
+        """
         self._in_epoch = False
         self._earlier_batches = 0
         """How many batches of the epoch had been read before the current step."""
@@ -213,15 +223,15 @@ class ManagedLoop:
         trainer = self.trainer
         position = saved.position
         module = self._module
-        steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
+        step_of_position = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
         callbacks = [*trainer.callback_handler.callbacks, trainer.control]
-        steps += position["epoch"] * self._plan.steps_per_epoch
+        step_of_position += position["epoch"] * self._plan.steps_per_epoch
         # Usually resize.py has derived the step from the saved number of samples. If no saved position applies, use
         # the saved step, less the `shift` by which earlier changes of the global batch have moved it.
         if self.resize.stub_step is not None:
             self._stub_step = self.resize.stub_step
         elif self._position_applies(saved):  # a state of an earlier release
-            self._stub_step = steps
+            self._stub_step = step_of_position
         else:
             self._stub_step = saved.step - self._resizer.position.shift
 
@@ -350,9 +360,10 @@ class ManagedLoop:
         if self._resizer.is_resized:
             batches = self._resizer.position.batches
             self._move_reader(batches)
+        # `prepare` restores the loader's workers, datasets and own generators for the resumed epoch.
         self._reader.prepare(self._epoch + 1)
 
-        # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
+        # Trainer's count may exceed the saved one, if a stream has ended within the last step's accumulation.
         if self._position_applies(saved) and self._batches_to_skip >= batches > 0:
             self._take_over_skipping()
             return
@@ -369,6 +380,7 @@ class ManagedLoop:
             rank.warn("ignore_data_skip=True: a resumed epoch restarts at its first batch")
 
     def _move_reader(self, batches: int) -> None:
+        """After a resize, aim the reader at another batch. Keep the samplers' saved state if the order is the same."""
         self._reader.move_to(batches)
         if self._resizer.keeps_order:
             self._reader.share_order()
@@ -544,7 +556,14 @@ class ManagedLoop:
         return bool(strategy == "epoch" and not self._reader.batches)
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
-        """Return the position that zrun's state stores. `stopped` means that the training has ended early."""
+        """Return the position that zrun's state stores, and that a resume gets as `Saved.position`.
+
+        epoch, batches   the current epoch, and how many of its batches this rank has read
+        batching         the settings under which that count applies
+        samples          the resizer's record, from which it can count the trained samples after a resize
+        stopped          whether the training has ended early
+        seconds          the training's time in all attempts
+        """
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
         place["samples"] = self._resizer.record(self._epoch, self._reader.batches)
         assert self._began_at is not None

@@ -73,9 +73,12 @@ def second_models(trainer: Any) -> dict[str, nn.Module]:
 
 
 def watch_models(trainer: Any) -> Callable[[], list[str]]:
-    """Return a function that names the trainer's and the callbacks' other models that have changed by then.
+    """Return a function that names the state that has changed since this call, and that Trainer's checkpoints omit.
 
-    It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
+    It compares fingerprints of two kinds of value:
+
+    - further models of the trainer or a callback, such as "ref_model" or "EmaCallback.average";
+    - a subclass's containers of tensors, such as buffered batches, unless its methods for loading restore them.
     """
     trainer_attributes = Attributes(
         lambda: {"trainer": trainer}, known=[trainer.model], load_hooks=(*LOADERS, "_load_rng_state")
@@ -173,16 +176,21 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
 
 
 class LoopState:
-    """TrainerState, the running loss, and the state that callbacks export. Loading changes the objects in place."""
+    """TrainerState, the running loss, and the state that callbacks export. Loading changes the objects in place.
+
+    Trainer adds each step's loss to the *running loss*, a tensor. At each log line, it moves that into the *total
+    loss*. A resume restores the running loss in two stages, so that the next log line averages the same steps:
+
+    1. `load_state_dict` keeps the saved value in `_restored_loss`.
+    2. `follow_loss` adds it to Trainer's tensor. In transformers 5 that is `_tr_loss`, so `restore_loss` can do this at
+       once. In transformers 4 it is a local variable, which the driver first sees after a step.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._loss: torch.Tensor | None = None
-        """The loss since the last log line."""
         self._restored_loss: torch.Tensor | None = None
-        """The saved value of `_loss`, until `follow_loss` has added it to Trainer's tensor."""
         self._total_loss: float | None = None
-        """The loss up to the last log line."""
         self._history = log_history.HistoryEncoder()
         self._initial_arguments: dict[str, dict[str, Any]] = {}
         """What the script has given to each callback that exports its state."""
@@ -191,10 +199,7 @@ class LoopState:
                 self._initial_arguments[name] = _arguments_in(export())
 
     def follow_loss(self, loss: torch.Tensor) -> None:
-        """Remember Trainer's running loss, and add the restored one to it once.
-
-        transformers 4 keeps it in a local variable, which is seen only after a step.
-        """
+        """Remember Trainer's running loss, and add the restored one to it once."""
         restored = self._restored_loss
         self._loss = loss
         self._restored_loss = None
@@ -214,14 +219,16 @@ class LoopState:
         names = (field.name for field in dataclasses.fields(trainer.state))
         state = {name: getattr(trainer.state, name) for name in names if name not in _FROM_ARGUMENTS}
         # Only rank 0 saves the history. It is long, and its times differ between ranks.
-        blocks, state["log_history"] = self._history.split([] if trainer.args.process_index else state["log_history"])
+        encoded_blocks, state["log_history"] = self._history.split(
+            [] if trainer.args.process_index else state["log_history"]
+        )
         exported = {name: self._without_arguments(name, export()) for name, export in self._exporters().items()}
         counters = {name: vars(trainer)[name] for name in _COUNTERS if name in vars(trainer)}
         if self._total_loss is not None:
             counters[_TOTAL_LOSS] = self._total_loss
         return {
             "json": log_history.to_json({"state": state, "callbacks": exported}),
-            "history": blocks,
+            "history": encoded_blocks,
             "counters": counters,
             "loss": vars(trainer).get("_tr_loss", self._loss),
         }

@@ -93,6 +93,7 @@ class DataPosition:
         return {str(number): loader for number, loader in enumerate(getattr(loop._combined_loader, "flattened", ()))}
 
     def owns(self, fetcher: Any) -> bool:
+        """Return whether the hooks should pass this fetcher's calls here. The reads of `replay` bypass them."""
         return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
 
     def _new_reader(self) -> EpochReader:
@@ -150,6 +151,7 @@ class DataPosition:
         if not self._reader.cursor.is_used or self._fetcher is None or self._fetcher.done:
             return
         position = self.state_dict()
+        # A stream's "mark" is the saved state from which the cursor can seek.
         can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
         if can_seek and not any(map(has_state_dict, self.loaders)):
             checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._place()})
@@ -226,7 +228,13 @@ class DataPosition:
         )
 
     def replay(self, *, seeded: bool) -> None:
-        """Return to the saved position. Errors of the loaders are the script's. ZrunCallback has `seeded` the reads."""
+        """Return to the saved position. Errors of the loaders are the script's. After a save at batch 100:
+
+        1. A new reader's `prepare` and `begin_epoch` set the workers and the generators as at the epoch's start.
+        2. Its `seek` moves a stream past batch 97, if the stream has a state. A map-style loader skips those by index.
+        3. Its `replay` reads the rest, up to batch 100, from `_batches`, and compares the last with the saved digest.
+        4. The fetcher gets its saved count back, because it has not seen the skipped batches.
+        """
         saved = self._saved
         fetcher = self._fetcher
         self._saved = {}
@@ -288,7 +296,7 @@ class DataPosition:
         return not others and is_plain and not isinstance(first.dataset, IterableDataset)
 
     def _lazy_batches(self) -> Iterator[Any]:
-        """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
+        """Like `_batches`, but start the epoch at the first read: the reader's skipping is in force only then."""
         yield from self._batches()
 
     def _batches(self) -> Iterator[Any]:

@@ -136,6 +136,14 @@ class ManagedLoop:
         framework_saves       at each checkpoint of Lightning's
         end, close            after the last step
 
+    Three objects hold the loop's state. Loading only hands it to them, and this class applies it later:
+
+        _state        Lightning's counters and logged values    in `_restore_loop`, and again in `_return_to_safe_point`
+        _hook_state   attributes of the module and callbacks    likewise, and a `final` time after the data's replay
+        data          the position in the loaders               in `_return_to_safe_point`
+
+    `_resize` moves the counters and the last step if the global batch has changed since the save.
+
     The methods with an `original` are hooks, which get Lightning's call, ready to be made. fit_call.py calls the rest.
     `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
 
@@ -221,10 +229,12 @@ class ManagedLoop:
     def run(self, original: Callable[[], Any]) -> Any:
         """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
         self._is_real_training = True
+        # Lightning would take a checkpoint at `max_steps` for finished, although a smaller global batch may leave
+        # steps to train. So let `plan` move `max_steps` first, for which it needs the loader.
         if self._resize.from_checkpoint and 0 < self.trainer.max_steps <= self.trainer.global_step:
             self.trainer.fit_loop.setup_data()
             with self.managed.guard:
-                self._resize.plan()  # otherwise Lightning would not begin, although a resize has left steps
+                self._resize.plan()
         return original()
 
     def restore(self) -> None:
@@ -334,6 +344,7 @@ class ManagedLoop:
             self._hook_state.restore(final=False)
             self._resize.begin()
             self.data.fit_to_epoch(is_resized=self._resize.resizer.is_resized)
+        # Check that the script's hooks have left the restored state intact, before any batch is read again.
         self.managed.verify()
         self.data.replay(seeded=self._has_callback)
         with self.managed.restoring():
