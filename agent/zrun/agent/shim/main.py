@@ -139,7 +139,7 @@ class Shim:
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._outlive = False
-        self._expired = False
+        self._awaits_acknowledgement = False
         """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
 
@@ -217,7 +217,7 @@ class Shim:
 
     def _check_agent(self) -> None:
         """Kill the ranks if the agent has stalled for longer than the lease allows."""
-        if self._expired:
+        if self._awaits_acknowledgement:
             if self._clock.time >= self._last_message_at + OUTLIVE_S:
                 self._agent_gone = self._agent_gone or "the agent is still unresponsive"
             return
@@ -231,7 +231,7 @@ class Shim:
 
         why = f"the agent was unresponsive for {exceeded_s:g} s"
         if self._outlive and self._process_tree is not None:
-            self._expired = True
+            self._awaits_acknowledgement = True
             self._renewer = None
             self._report_kill(why, exceeded_s)
             self._kill_all()
@@ -298,7 +298,7 @@ class Shim:
 
     def _handle(self, request: ShimRequest) -> None:
         match request["do"]:
-            case "spawn" | "activate" | "admit" if self._expired:
+            case "spawn" | "activate" | "admit" if self._awaits_acknowledgement:
                 pass  # it belongs to the attempt that was killed
             case "spawn":
                 self._spawn(request)
@@ -330,9 +330,9 @@ class Shim:
             case "lease":
                 self._lease_s = float(request["lease_s"])
                 self._outlive = request.get("outlive", False)
-                if self._expired:  # the agent acknowledges the kill, so the lease of those ranks is void
+                if self._awaits_acknowledgement:  # the agent acknowledges the kill, so the lease of those ranks is void
                     self._renewer = None
-                self._expired = False
+                self._awaits_acknowledgement = False
             case "lease-state":
                 self._update_lease(request["state"])
             case "quit":

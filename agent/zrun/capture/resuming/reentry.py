@@ -142,7 +142,7 @@ class Reentry:
         self._edited_files: list[str] = []
         """The script's files that have been edited since the save."""
         self._has_restored_variables = False
-        self._has_own_checkpoint = False
+        self._script_loaded_checkpoint = False
 
         self._layers: list[Any] = []
         """The iterables of the current loop's header. See `headers.layers_of`."""
@@ -238,7 +238,7 @@ class Reentry:
         """Refuse the resume if a loop ends while it is still skipping."""
         if not self._is_current(level, frame):
             return
-        if level == 0 and self._has_own_checkpoint:
+        if level == 0 and self._script_loaded_checkpoint:
             raise RefusalError("the script has loaded a checkpoint of its own that is newer", lasting=False)
         raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
 
@@ -255,7 +255,7 @@ class Reentry:
         self._host.files.set_up_ended()
         self._passes_of_set_up = self._host.passes.under_way()
         with self._host.tracker.paused():
-            self._has_own_checkpoint = self._host.tracker.resumption.has_resumed()
+            self._script_loaded_checkpoint = self._host.tracker.resumption.has_resumed()
         saved = self._host.choose_state(self._plan)
         self.is_over = saved is None
         self._saved = saved or {}
@@ -310,7 +310,7 @@ class Reentry:
         A script that has loaded a newer checkpoint of its own begins its range after the saved pass.
         """
         integers, _ = self._mark()
-        if not self._has_own_checkpoint or type(iterable) is not range or len(integers) != 1:
+        if not self._script_loaded_checkpoint or type(iterable) is not range or len(integers) != 1:
             return iterable
         is_later = iterable.step == 1 and integers[0] < iterable.start
         return range(integers[0], iterable.stop) if is_later else iterable
@@ -446,7 +446,7 @@ class Reentry:
 
         # If the set-up loads a checkpoint, any value that training changes may have come from there.
         if (header := self._nest.headers.get(0)) is not None:
-            read_checkpoint = self._facts.read_checkpoint or self._has_own_checkpoint
+            read_checkpoint = self._facts.read_checkpoint or self._script_loaded_checkpoint
             for path in [*paths, *(self.changed if read_checkpoint else ())]:
                 # The last part of the path: "epochs" for `main.config[epochs]`.
                 name = path.replace("[", ".").rstrip("]").rpartition(".")[2]

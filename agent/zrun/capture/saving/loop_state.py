@@ -117,7 +117,7 @@ class LoopState:
 
         self._safe_point: tuple[FrameType, Feeders] | None = None
         self._taken: dict[str, Any] | None = None
-        self._is_fed = False
+        self._header_reads_loader = False
         """The step loop's header reads from a DataLoader."""
         self._first_surroundings: dict[str, Any] = {}
         self._previous: tuple[list[Mark], Mapping[Watched, Any]] = [], {}
@@ -130,9 +130,9 @@ class LoopState:
     def reach(self, frame: FrameType, feeders: Feeders) -> bool:
         """Return whether the state can be taken here. It cannot after a prefetcher has read past the last batch."""
         is_fed = bool(self._feeding(frame))
-        if self._is_fed and not is_fed:
+        if self._header_reads_loader and not is_fed:
             return False
-        self._is_fed = is_fed
+        self._header_reads_loader = is_fed
         self._safe_point = frame, feeders
         stack = self._nest.own.frames(frame)
         self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]

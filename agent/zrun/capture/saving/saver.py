@@ -76,10 +76,10 @@ class LoopSaver(Saver, DiskPolicy):
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
         self._start_time_and_step = time.monotonic(), self._training.step
 
-        self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
-        self._seen_saves = 0
+        self._script_save_timer = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
+        self._seen_script_saves = 0
         """How many saves the script had finished at the last look."""
-        self._follows_save = False
+        self._owes_snapshot = False
         """The script has saved, and the next safe point gets a snapshot, so that a restart need not use that save."""
         self._awaits_save_until = 0.0
         """During a preemption, the Unix time until which rank 0 waits for the script's next save. Otherwise 0."""
@@ -118,13 +118,13 @@ class LoopSaver(Saver, DiskPolicy):
             self._snapshot_delay = None
 
         # This timer only paces the looks at the script's saves, and `saved()` starts its next interval.
-        if self._look_for_saves.due(step):
-            self._look_for_saves.saved()
+        if self._script_save_timer.due(step):
+            self._script_save_timer.saved()
             script_saves = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
-            self._follows_save |= script_saves > self._seen_saves and self._snapshot_delay is None
-            self._seen_saves = script_saves
+            self._owes_snapshot |= script_saves > self._seen_script_saves and self._snapshot_delay is None
+            self._seen_script_saves = script_saves
 
-        is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._follows_save
+        is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
         return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
 
     def _precedes_failure(self) -> bool:
@@ -166,8 +166,8 @@ class LoopSaver(Saver, DiskPolicy):
             return
         if self._snapshot_delay is None:
             self._saver.snapshot(last=last)
-        if self._follows_save:
-            self._follows_save = False
+        if self._owes_snapshot:
+            self._owes_snapshot = False
             self._saver.snapshot_now(last=False)
         if self._precedes_failure():
             self._saver.snapshot_now(last=True)
@@ -218,10 +218,12 @@ class LoopSaver(Saver, DiskPolicy):
         script_saves = self._tracker.finished_saves.count
         # `stop_step` is set only after the stop's first save.
         if self._training.stop_step is None:
-            self._seen_saves = script_saves
+            self._seen_script_saves = script_saves
             self._awaits_save_until = self._time_of_awaited_save()
             return True
-        if self._ranks.broadcast_from_rank_zero(bool(self._awaits_save_until) and script_saves > self._seen_saves):
+        if self._ranks.broadcast_from_rank_zero(
+            bool(self._awaits_save_until) and script_saves > self._seen_script_saves
+        ):
             self._awaits_save_until = 0.0
             return True
         return False

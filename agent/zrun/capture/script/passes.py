@@ -93,7 +93,7 @@ class LoopPass:
         """The pass's reader, or None once the pass has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The random generators' states before the first batch. Without workers, that is when the sampler shuffles."""
-        self.counters = _counters_of(loader)
+        self.counters = _stream_integers_of(loader)
         """The integers of the loader's stream, as they were before the pass began."""
         self.premises: dict[str, Any] | None = None
         """What the pass depends on, as it was after the first batch. See `_premises_of`."""
@@ -176,7 +176,7 @@ def _samplers_of(loader: Any) -> list[Any]:
     return samplers
 
 
-def _counters_of(loader: Any) -> list[dict[str, int]]:
+def _stream_integers_of(loader: Any) -> list[dict[str, int]]:
     """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
     streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
     return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]

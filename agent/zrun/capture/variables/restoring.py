@@ -42,7 +42,7 @@ from zrun.watch.objects.shards import is_sharded
 
 _MAX_ADVANCE: Final = 1000
 """How often a generator is resumed to bring it to the `yield` at which it was saved."""
-_MOVING: Final = frozenset({Kind.GENERATOR, Kind.ITERATOR, Kind.PASS})
+_WITH_POSITION: Final = frozenset({Kind.GENERATOR, Kind.ITERATOR, Kind.PASS})
 """The kinds that have a position. PASS is an iterator over a DataLoader."""
 _IMMUTABLE: Final = frozenset({Kind.TUPLE, Kind.METHOD, Kind.PARTIAL, Kind.ARRAY_VIEW, Kind.ITERATOR})
 _WITH_MEMORY: Final = frozenset({Kind.STORAGE, Kind.ARRAY, Kind.BUFFER})
@@ -275,7 +275,7 @@ class GraphRestorer:
         """
         kind = node["kind"]
         live, view = paired or (MISSING, None)
-        if kind in _MOVING and not self._final:
+        if kind in _WITH_POSITION and not self._final:
             return live
         if kind in _WITH_MEMORY:
             return self._with_memory(node, live, view)
@@ -321,7 +321,7 @@ class GraphRestorer:
             if torch.equal(view.data.cpu(), saved.cpu()):
                 return live
             if view.data.is_cpu and view.data.numel() <= LARGE_BYTES:
-                self._note_content(node)
+                self._note_overridden(node)
             if _owns_memory(live):
                 view.data.copy_(saved)
                 return live
@@ -397,7 +397,7 @@ class GraphRestorer:
         node = self._nodes[index]
         value = self._values[index]
         kind = node["kind"]
-        if kind in {Kind.UNCHANGED, Kind.TEXT} or kind in _WITH_MEMORY or (kind in _MOVING and not self._final):
+        if kind in {Kind.UNCHANGED, Kind.TEXT} or kind in _WITH_MEMORY or (kind in _WITH_POSITION and not self._final):
             return
 
         paired, view = self._paired.get(index, (MISSING, None))
@@ -412,14 +412,14 @@ class GraphRestorer:
             base: Any = deque if isinstance(value, deque) else list
             if not _are_same(view.items, items):
                 if paired is value and not any(map(graph.is_node, node.get("items", ()))):
-                    self._note_content(node)
+                    self._note_overridden(node)
                 base.clear(value)
                 base.extend(value, items)
         elif view.content != node.get("content"):
             building.set_content(node, value)
         self._fill_members(node, value, view)
 
-    def _note_content(self, node: Node) -> None:
+    def _note_overridden(self, node: Node) -> None:
         """Note that the set-up has given a value another content, unless training explains the difference."""
         if node["path"] + graph.CONTENT not in self._resume.changed:
             self.overridden.append((node, node["path"].removesuffix(".(0)")))  # a storage goes by its tensor
@@ -431,7 +431,7 @@ class GraphRestorer:
         for position, saved_key in enumerate(node["keys"]):
             if (key := self._resolve(saved_key)) is MISSING:
                 return
-            item = self._named_value(node, "items", position, key, live.get(key, MISSING))
+            item = self._resolve_named(node, "items", position, key, live.get(key, MISSING))
             if item is not MISSING:
                 pairs.append((key, item))
             elif not graph.is_left(node["items"][position]):
@@ -459,7 +459,7 @@ class GraphRestorer:
         changes = {}
         for name in saved:
             current = view.members.get(name, MISSING)
-            member = self._named_value(node, "members", name, name, current)
+            member = self._resolve_named(node, "members", name, name, current)
             if member is not MISSING and not _are_same([current], [member]):
                 changes[name] = member
         if changes:
@@ -470,7 +470,7 @@ class GraphRestorer:
                 with suppress(AttributeError):
                     object.__delattr__(value, name)
 
-    def _named_value(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
+    def _resolve_named(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
         """Return the value for an attribute, or for the item of a dict.
 
         Its reference is `node[field][place]`. `name` is the attribute's name or the key, and `current` the live value.

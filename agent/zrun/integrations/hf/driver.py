@@ -308,9 +308,9 @@ class ManagedLoop:
         """
         state = self.trainer.state
         if not self._plan.steps_per_epoch or state.max_steps > self._plan.max_steps:
-            obstacle = self._unlike("plans its steps in another way")
+            obstacle = self._describe_deviation("plans its steps in another way")
         elif self._saved is not None and state.global_step != self._stub_step:
-            obstacle = self._unlike("does not continue at a checkpoint's step")
+            obstacle = self._describe_deviation("does not continue at a checkpoint's step")
         else:
             return True
         if self._saved is not None:
@@ -325,9 +325,9 @@ class ManagedLoop:
         if self._began_at is None:
             self._early_steps += 1
         if self._early_steps > _STEPS_OF_SET_UP:
-            self.managed.step_aside(self._unlike("does not call the callbacks"))
+            self.managed.step_aside(self._describe_deviation("does not call the callbacks"))
 
-    def _unlike(self, difference: str) -> str:
+    def _describe_deviation(self, difference: str) -> str:
         return f"the training loop of {type(self.trainer).__name__} is unlike Trainer's: it {difference}"
 
     def training_began(self) -> None:
@@ -499,7 +499,7 @@ class ManagedLoop:
         if self._awaited_function is not None and self._saved is not None:
             current_rank().report_risk(
                 Risk.INEXACT_RESUME,
-                self._unlike(
+                self._describe_deviation(
                     f"resumes without {self._awaited_function}, so zrun does not know which batches come next"
                 ),
                 "The order of the data is as exact as in a resume from Trainer's own checkpoint.",
@@ -514,9 +514,9 @@ class ManagedLoop:
         if not self.managed.active:
             return
         if not self._in_epoch:
-            self.managed.step_aside(self._unlike("does not announce its epochs"))
+            self.managed.step_aside(self._describe_deviation("does not announce its epochs"))
         elif not 0 < count <= self.trainer.args.gradient_accumulation_steps:
-            self.managed.step_aside(self._unlike("reads its batches in its own way"))
+            self.managed.step_aside(self._describe_deviation("reads its batches in its own way"))
 
     def before_logging(self, *args: Any, **kwargs: Any) -> None:
         """Follow the running loss. The arguments are those of `_maybe_log_save_evaluate`."""
