@@ -37,10 +37,21 @@ _SCALARS: Final = ("/step", "/mu_product", "/eta", "/mu")
 class PartitionedOptimizerState(OptimizerState):
     """Saves and loads an optimizer of an engine, such as DeepSpeed or FSDP1.
 
-    `groups` has the partitions and ordinary parameters of each group, and `weights` all partitions of weights.
+    Under FSDP1, the optimizer updates the partitions of the model's own weights. Under ZeRO, it updates separate
+    partitions, the *master weights*.
 
-    The base class saves and loads `optimizer.state` entry by entry. In `_save_entry` and `_load_entry`, `parameter` is
-    the key of such an entry, and so may be a partition's flat tensor.
+    OptimizerState has `save` and `load`, which call these overrides:
+
+        names, initial_names   list each group's parameter names, as they are now and were before training
+        _save_entry            saves one entry of `optimizer.state`. Its key, `parameter`, may be a flat tensor
+        _resolve               turns saved names back into tensors, if a load has to rebuild the groups
+        _updated               lists the tensors whose state a load must restore
+        _load_entry            returns the entry for one of those, or None
+
+    The inherited `_name` looks up a parameter's name, such as `model/a`, in `_names`, which is keyed by id.
+
+    `groups` has what each group updates. `weights` has the partitions of the model's weights, by their tensor's id.
+    The other arguments go to the base class.
     """
 
     def __init__(
@@ -54,11 +65,15 @@ class PartitionedOptimizerState(OptimizerState):
         weights: Mapping[int, Partition],
     ) -> None:
         super().__init__(name, optimizer, parameters, copies, initial_groups)
-        listed = {id(member.tensor): member for group in groups for member in group if isinstance(member, Partition)}
-        self._partitions = {**weights, **listed}
+        updated_partitions = {
+            id(member.tensor): member for group in groups for member in group if isinstance(member, Partition)
+        }
+        self._partitions = {**weights, **updated_partitions}
         self._masters: Groups | None = None
         """The flat master weights of each group, if the optimizer updates those instead of the model's weights."""
-        if not listed.keys() <= weights.keys():  # the engine manages the groups, and may empty them between steps
+        # A partition that is updated, but is none of the model's, holds master weights. The engine may then empty
+        # `param_groups` between steps, so the groups are kept here.
+        if not updated_partitions.keys() <= weights.keys():
             self._masters = [[member.tensor for member in group if isinstance(member, Partition)] for group in groups]
             self._initial_groups = self._masters
 
@@ -120,6 +135,7 @@ class PartitionedOptimizerState(OptimizerState):
 
         key = self._bound_key(partition)
         tensors: dict[str, torch.Tensor] = {}
+        # `encode` returns JSON with a name in the place of each tensor, and adds the tensors to its third argument.
         encoded = encode(dict(state), key, tensors)
         # State that is neither scalar nor element-wise is saved whole, and the parameters get only a placeholder.
         if any(tensor.dim() and tensor.shape != parameter.shape for tensor in tensors.values()):
@@ -160,24 +176,27 @@ class PartitionedOptimizerState(OptimizerState):
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
 
-        # Otherwise assemble the state from that of the parameters. The one with the most dimensions is the template.
+        # Otherwise assemble it from the parameters' entries, which all have the same structure. One is the template.
+        # A scalar parameter is the last choice, because its `exp_avg` and its `step` have the same shape.
         for segment in segments:
             require_portable(source, self._key(segment))
         template = max(segments, key=lambda segment: len(segment.shape))
         key = self._key(template)
-        existing: dict[str, torch.Tensor] = {}
-        encode(dict(previous or {}), key, existing)  # only to fill `existing` with the live tensors, by name
+        live_tensors: dict[str, torch.Tensor] = {}
+        encode(dict(previous or {}), key, live_tensors)  # only to fill `live_tensors`
 
-        stored = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
-        paths = {name: path for path, name in stored[template].items()}
+        saved_names = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
+        path_of = {name: path for path, name in saved_names[template].items()}
 
         def read(name: str) -> torch.Tensor:
             """Return the partition's counterpart of the template's tensor `name`.
 
-            A scalar is taken from the template. Any other tensor is filled segment by segment, from the tensor at the
-            same path, such as `exp_avg`, in each parameter's state.
+            With the template `a`, `decode` asks for `optimizer/model/a/exp_avg`. `path_of` reduces that to the path of
+            `exp_avg`, at which `saved_names` has `optimizer/model/b/exp_avg` for the segment of `b`. Each segment's
+            range of the flat tensor is filled from the tensor that is found in this way.
             """
-            target = existing.get(name)
+            target = live_tensors.get(name)
+            # Scalar state, such as `step`, comes from the template alone.
             if not source.shape(name) and (len(template.shape) or name.endswith(_SCALARS)):
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
@@ -195,7 +214,7 @@ class PartitionedOptimizerState(OptimizerState):
                 target = torch.zeros_like(parameter.detach(), dtype=dtype, device=device)
 
             for segment in segments:
-                for shard in shards_of(stored[segment][paths[name]], target, segment):
+                for shard in shards_of(saved_names[segment][path_of[name]], target, segment):
                     fill_converted(source, shard)
             return target
 

@@ -9,9 +9,14 @@ A *shard* is this rank's part of a tensor. A *component* is one of the script's 
 An *engine* is a wrapper such as DeepSpeed or FSDP1, which may keep the weights in flat *partitions*. Its *adapter*
 tells zrun where they are. *Custom* state is what a module or optimizer adds by overriding or hooking state_dict().
 
+Custom state usually repeats tensors that are saved by name anyway. So `CustomState.save` gets those, indexed by their
+memory (`by_location`), and stores only references to them. It returns the reasons for any entries that it cannot save.
+`CustomState.load` runs after the named tensors are restored, and passes everything to the owner's load_state_dict().
+
 The names are stable: `model/<parameter>`, `optimizer/model/<parameter>/exp_avg`, `scheduler`, `scaler` and
 `extra:<name>`. Several objects of one kind are named like `model:<key>`. In a pipeline, the stage follows:
-`model:stage-0-of-2`.
+`model:stage-0-of-2`. `with_nested` adds the optimizers inside a wrapper such as SAM, named like
+`optimizer/inner:base`. So the part of such a name before the first slash is its component.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -280,6 +285,7 @@ class TrainState:
         known = {id(parameter) for parameter in self.parameters().values()} | self._engines.weights.keys()
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
+            # Skip the outermost optimizer, and any inner one that has the very same groups.
             if _forwards(optimizer, self.optimizers[name.partition("/")[0]]):
                 continue
             for index, parameter in enumerate(member for group in get_groups(optimizer) for member in group):
@@ -327,23 +333,25 @@ class TrainState:
         self._engines.apply_casts()
         shards: list[Shard] = []
         values: dict[str, Any] = {}
-        omitted: list[str] = []
+        omission_reasons: list[str] = []
         custom_shards: list[Shard] = []
 
         for component, model in models.items():
             if custom := _custom_modules(component, model):
-                known = by_location(_tensors_of(component, model))
-                omitted += [reason for state in custom for reason in state.save(known, custom_shards, values)]
+                saved_by_name = by_location(_tensors_of(component, model))
+                omission_reasons += [
+                    reason for state in custom for reason in state.save(saved_by_name, custom_shards, values)
+                ]
                 models[component] = index_module(self.models[component])  # a hook may have replaced buffers
         for component, model in models.items():
             shards += _model_shards(component, model)
             values[component] = {"aliases": model.aliases, **self._initial.changed(component, model)}
 
-        omitted += self._save_optimizers(shards, values)
+        omission_reasons += self._save_optimizers(shards, values)
         shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
-            if own := adapter.state_dict():
-                flatten_into(f"engine/{path}", own, shards, values)
+            if engine_state := adapter.state_dict():
+                flatten_into(f"engine/{path}", engine_state, shards, values)
 
         for component, model in self._all_modules().items():
             values[f"eval/{component}"] = _in_eval(model)
@@ -356,14 +364,14 @@ class TrainState:
             try:
                 flatten_into(SAMPLER, self._sampling_loader.sampler_state(), shards, values)
             except CheckpointError as error:
-                omitted.append(str(error))
+                omission_reasons.append(str(error))
 
         other_shards, other_values = self._flatten_others()
         shards += custom_shards + other_shards
         _check_unique_names(shards)
         values |= other_values | self._initial.save_requires_grad(self.parameters())
         if self.on_capture is not None:
-            self.on_capture(values, omitted)
+            self.on_capture(values, omission_reasons)
         return shards, values | placement.record(shards, self._model_device())
 
     def _model_device(self) -> torch.device:
@@ -377,9 +385,9 @@ class TrainState:
         shards: list[Shard] = []
         for component, model in self._named().items():
             if is_quantized(model):
-                known = by_location(_tensors_of(component, model))
+                saved_by_name = by_location(_tensors_of(component, model))
                 for state in _custom_modules(component, model):
-                    state.save(known, shards, {})
+                    state.save(saved_by_name, shards, {})
             trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
             shards += _model_shards(component, model, trained)
         return shards
@@ -391,8 +399,8 @@ class TrainState:
             optimizer.save(shards, values)
             tensors |= optimizer.tensors
         custom = self._custom_optimizers().values()
-        known = by_location(tensors | self.parameters()) if custom else {}
-        return [reason for state in custom for reason in state.save(known, shards, values)]
+        saved_by_name = by_location(tensors | self.parameters()) if custom else {}
+        return [reason for state in custom for reason in state.save(saved_by_name, shards, values)]
 
     def _load_optimizers(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         tensors = self._master_weights()
@@ -531,7 +539,14 @@ class TrainState:
             self._deferred.append(partial(self._sampling_loader.load_sampler_state, saved))
 
     def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
-        """Read a module's non-persistent buffers and its train or eval modes. The root module has the name ""."""
+        """Read a module's non-persistent buffers, and choose whose train or eval mode to restore.
+
+        The choice depends on the checkpoint:
+
+            this job saved it before its last step       all submodules
+            else, if the root (named "") was in eval     none, because a final evaluation must not carry over
+            else                                         those that training had switched, such as a frozen BatchNorm
+        """
         current = {
             f"buffers/{component}/{name}": buffer_table.get(key)
             for name, (buffer_table, key) in model.non_persistent.items()
@@ -545,8 +560,6 @@ class TrainState:
         in_eval = set(source.values[f"eval/{component}"])
         names = set(training_flags(model))
         if not _interrupted(source):
-            # A longer run or another job keeps its own modes. It inherits only what training had switched, and not a
-            # final evaluation.
             switched = in_eval.symmetric_difference(source.values.get(f"began-in-eval/{component}", ()))
             names = set() if "" in in_eval else switched
         self._deferred.append(partial(set_training_flags, model, {name: name not in in_eval for name in names}))

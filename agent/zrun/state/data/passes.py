@@ -98,6 +98,10 @@ class IndexedPass:
         after the second read   `current` is B, `_next` is C, and `_unread` is empty
 
     A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
+    Such a wrapper may augment the batches too, so a batch is seeded twice:
+
+    1. `_feed_indices` seeds the dataset's read, or sends the seed to the worker, and queues the batch's position.
+    2. `_deliver`, a hook on torch's iterator, takes that position and seeds again as the wrapper receives the batch.
     """
 
     def __init__(self, loader: Any, plan: EpochPlan) -> None:

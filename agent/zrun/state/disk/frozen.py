@@ -79,9 +79,16 @@ class FrozenTensors:
     `store` is None if nothing may be stored. `writers` are the ranks that can reach it, if not all can. Errors never
     reach the script: the shards are then saved with each checkpoint.
 
-    An owned shard whose head is in the files begins in `_uncompared`. The comparing thread moves it to `_read_back` if
-    all of it is equal, and else to `_not_in_files`, where shards without a match begin. `step_done` writes those to
-    the store. A shard in `_changed` was modified before it could be stored, so every checkpoint has to hold it.
+    The sets below hold the state of each owned shard, which decides who may omit it:
+
+        state               meaning                                           omitted by
+        `_uncompared`       its head is in the files; the rest is unknown     a stop's checkpoint
+        `_read_back`        the comparing thread has found all of it there    checkpoints and snapshots
+        `_not_in_files`     its head or its rest differs from the files, and
+          `_unstored()`     ... `step_done` has yet to store it               a stop's checkpoint, if `_may_be_rebuilt`
+          `_writer.stored`  ... it is in the store                            checkpoints
+          `_changed`        ... it was modified before it could be stored     nothing
+        in no set           `from_pretrained` has quantized it                checkpoints
     """
 
     def __init__(
@@ -147,18 +154,17 @@ class FrozenTensors:
 
         self._owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
-        # The shards that no restore has changed.
-        as_set_up = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
+        untouched_by_restore = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
         self._not_in_files = set(self._owned)
         try:
-            self._search_files([shard for shard in shards if shard.key in as_set_up])
+            self._search_files([shard for shard in shards if shard.key in untouched_by_restore])
         except Exception as error:  # the other ranks are waiting
             self._warn(
                 f"the base model's files could not be compared with its weights: {type(error).__name__}: {error}"
             )
             self._not_in_files = set(self._owned)
         if from_scratch and not self.files.paths:
-            self._may_be_rebuilt = as_set_up
+            self._may_be_rebuilt = untouched_by_restore
 
         self._open_store()
         owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in self._owned.values())))
@@ -197,19 +203,20 @@ class FrozenTensors:
             on_their_way |= unstored & self._may_be_rebuilt
         must_save = (uncompared | unstored) - on_their_way
         must_save |= {key for key, shard in self._owned.items() if shard in self._changed}
-        # An owner tells the other holders of a shard that it is needed.
+        # Only the owner knows a shard's state, but another holder may be the one to write it. So the ranks pool their
+        # keys. `distinct` returns each different list once, as the first item of a pair.
         needs_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
         must_save.update(key for keys, _ in needs_of_ranks for key in keys)
         if on_their_way and writer is not None:
             self._stop_by = stop_by
 
-        written = {index: state.shards[index] for index in state.replicas.writes}
-        chosen = {
+        assigned_to_rank = {index: state.shards[index] for index in state.replicas.writes}
+        omittable = {
             index: shard
-            for index, shard in written.items()
+            for index, shard in assigned_to_rank.items()
             if shard.key in self._initial_shards and shard.key not in must_save
         }
-        return self._unchanged(chosen)
+        return self._unchanged(omittable)
 
     def is_settled(self) -> bool:
         """Return whether the ranks know what a snapshot may omit. Collective until they do."""

@@ -48,7 +48,14 @@ class LoaderCursor:
        training    follow, `read` for each batch, state_dict at a save, end_pass
         a resume    restore_counters, seek, then undo and rewind if the ranks do not keep the seek, follow
 
-    Positions count the batches of `base`. The arguments `unread` and `batches` count those of the framework.
+    For example, a save after batch 1000 has `batches` = 1000, `unread` = 997, and a mark at position 900:
+
+    1. `seek` loads the mark (`_open`), reads up to 997 (`_read_from`), and compares the digests (`_judge`).
+    2. If the ranks keep the seek, `follow` returns that open pass. The caller reads and drops three more batches.
+    3. Otherwise `undo` drops it, and `rewind` tries to open one at the origin, from which the caller reads all 1000.
+
+    `unread` and `batches` count the framework's batches, and positions those of `base`. They differ under Accelerate's
+    *dispatcher*, where rank 0 reads for all: on 4 ranks, 997 may be position 3988 on rank 0, and is 0 on the others.
     """
 
     def __init__(self, loader: Any, base: Any, patches: Patches) -> None:
@@ -65,10 +72,7 @@ class LoaderCursor:
 
         reads = dispatch.reads_per_batch(loader, base)
         self._reads_per_batch = 1 if reads is None else reads
-        """Batches of `base` for each batch of the framework.
-
-        Usually 1. Under Accelerate's dispatcher, rank 0 may read one for every rank, and the other ranks read 0.
-        """
+        """Batches of `base` for each batch of the framework. It is 0 on a rank for which a dispatcher reads."""
         self._is_dispatched = dispatch.is_dispatcher(loader)
         self._source = sources.choose_source(base)
         if reads is None and not self._source.obstacle:
@@ -245,6 +249,8 @@ class LoaderCursor:
             self.track.first_digests = list(saved["first_digests"])
             self.track.origin = saved["origin"] and Mark(**saved["origin"])
             if saved["ranks"] == current_rank().world_size:
+                # A dispatcher keeps the first samples that it gets, to pad the epoch's last batch. So it is served
+                # the epoch's true first samples, in the place of batches that the resume drops anyway.
                 self._padding = dispatch.Padding(packed=saved["padding"])
                 self._opened.substitutes = self._padding.as_round(self._reads_per_batch)
         return outcome._replace(read_s=saved["read_s"])
@@ -259,7 +265,8 @@ class LoaderCursor:
             return
         origin = Mark(**saved["origin"])
 
-        # Before its first sample, a stream may still describe the previous pass. So the state needs a trial.
+        # Before its first sample, a stream may still describe the previous pass, so the origin needs a trial. Without
+        # a digest to compare, it is trusted only if it is the loader's own state and no counter has changed.
         is_usable = self._source.has_own_state and not saved["counters"]
         if origin.digest is not None:
             # Read one batch from the origin, and compare its digest.
@@ -355,16 +362,18 @@ class LoaderCursor:
         batches = self._open(mark)
         progress = RereadProgress(target - mark.position)
         digests = []
-        shares_generators = False
+        has_drawn_globally = False
         for position in range(mark.position, target):
             with reading(position):
-                before = _global_states()
+                states_before = _global_states()
                 digest = host_digest(next(batches))
 
-                # The mark has the generators of its first batch. Later ones may depend on what the steps have drawn.
+                # If a read draws from the global generators, its batch depends on what the training steps drew before
+                # it. A seek runs no steps, so the comparison ends there. The first batch is exempt, because the mark
+                # has restored its generators.
                 if position > mark.position and not self._workers:
-                    shares_generators |= before != _global_states()
-            if not shares_generators:
+                    has_drawn_globally |= states_before != _global_states()
+            if not has_drawn_globally:
                 digests.append(digest)
             progress.advance(position + 1 - mark.position)
         return digests

@@ -79,10 +79,18 @@ class _GeneratorRecord:
 class EpochReader:
     """Follows one training's reads from `loader`. Its state is saved with the model's.
 
-    The framework's adapter calls:
+    In an epoch, the framework's adapter calls `begin_epoch`, `read` for each batch, and `end_epoch`.
+    To resume from a save at batch 100, it calls:
 
-        in an epoch    begin_epoch, `read` for each batch, state_dict at a save, end_epoch
-        in a resume    load_state_dict, prepare, begin_epoch, seek, replay, and then `read` as usual
+    1. `load_state_dict`, which only keeps the state, in `_restored`.
+    2. `prepare`, which starts persistent workers as they were before the epoch.
+    3. `begin_epoch`, which returns generators, samplers and datasets to the epoch's start, so that it shuffles as
+       before. If the workers' states after 97 batches were saved, it *plans* to send them when the pass skips there.
+    4. `seek`, which moves a stream past 97 batches if it can.
+    5. `replay`, which skips or reads up to batch 100, and then gives the loader's own generators, samplers and
+       datasets their state at the save.
+
+    Samplers and datasets are thus saved for two moments: "start" is the start of the epoch, and "now" is the save.
 
     Several loaders that are read together are given as an object with the list `loaders`. `others` are the training's
     other loaders, of which only the generators and persistent workers are saved. The `cursor` moves a stream forward by
@@ -386,6 +394,7 @@ class EpochReader:
             self.read(iterator.__next__)
             return
 
+        # The seeder's hook drops the first indices of a pass that begins in this block, and counts that in `skips`.
         earlier_skips = seeder.skips
         with seeder.skipping(unread):
             self.read(iterator.__next__)

@@ -133,7 +133,7 @@ class PoolPass:
             return None
         states = []
         for history in self._history:
-            earlier = [recorded for after, recorded in history if after < position]
+            earlier = [worker_states for last_loaded, worker_states in history if last_loaded < position]
             # The worker's states before that batch have already dropped out of its history.
             if history and not earlier:
                 return None
@@ -200,6 +200,8 @@ class Pool:
         """Take in the reports that have arrived."""
         while self._inbox and self.current is not None:
             report = self._inbox.popleft()
+            # A report has only the generators that have changed. They are laid over the worker's last full states,
+            # which a worker that was just started or restored sends along as `initial`.
             states = (report.initial or self._latest[report.worker] or {}) | report.changed
             self._latest[report.worker] = states
             self.followed.reported = True
@@ -306,6 +308,14 @@ class PoolFollower:
     """Follows every loader with persistent workers, and any other once `follow` has been called for it.
 
     Persistent workers may start long before it is known that they matter, as in an evaluation before the training.
+
+    torch reaches `create` when it builds an iterator, and `_process` for each worker. Whenever the iterator asks its
+    sampler for indices, it reaches `prepare` before and `request` after. To resume at batch 10:
+
+    1. loader_workers.py sets `Followed.plan` to (10, mark), and the framework begins a pass.
+    2. `_process` starts any new workers with the mark's seed.
+    3. In the first `prepare`, `record.skip` is 10: the hook that calls it will drop that many batches from the sampler.
+    4. The pool moves the turn on, and as 10 is the plan's position, queues each worker's states ahead of any request.
     """
 
     def __init__(self) -> None:

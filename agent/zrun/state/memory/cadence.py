@@ -112,6 +112,14 @@ class MemoryCadence:
 
     A checkpoint cannot wait for the pinning. Its slow copy is then treated as a first one.
 
+    The balance is `_OPENING_S + _BUDGET * trained_s - (spent_s - _uncharged_s)`. A snapshot's cost is learned only at
+    the next try, so the first one passes through these states:
+
+        stage                        _uncharged_from_s   _uncharged_s   _has_charged
+        its cost is not known yet    0                   None           False
+        `observe` has seen 0.3 s     None                0.3            False
+        the second is `taken`        None                0.3            True
+
     Each training has its own account. A script with many short ones would spend the opening balance again and again, so
     later ones begin without periodic snapshots.
 
@@ -257,7 +265,11 @@ class MemoryCadence:
         self.next_at = max(self.next_at, self._earliest)
 
     def _interval(self, step: int, measured: Measurements) -> int:
-        """Return the number of steps until the next snapshot under `auto`."""
+        """Return the number of steps until the next snapshot under `auto`.
+
+        With steps of 1 s and snapshots of 0.1 s, the budget's interval is 20 steps. Early on, a quarter of the steps
+        done is shorter: 2 steps after step 8, and 10 after step 40. That applies as long as the balance pays for it.
+        """
         steps_done = step - self._resumed
         step_s = measured.step_s
         if measured.torn:

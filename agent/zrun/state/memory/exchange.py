@@ -104,6 +104,10 @@ class SnapshotExchange:
         """Exchange the ranks' measurements, and return the worst of each. Collective.
 
         `device_s` is the cost of an overlapped snapshot, as measured on the device. `last_step` is 0 if unknown.
+
+        A snapshot is charged at the next meeting at which all are ready. Say that it paused the slowest rank for 0.5 s,
+        of which 0.2 s went into allocating (`setup_s`), and that its own meeting took 0.01 s. Its `cost_s` is then
+        0.31 s, and the total, `spent_s`, grows by as much. A meeting without a snapshot adds only to the total.
         """
         started = time.perf_counter()
         is_sealing = snapshots.sealing
@@ -112,16 +116,18 @@ class SnapshotExchange:
         if step > self._last_step:
             self._step_s = (started - self._last_time) / (step - self._last_step)
 
-        uncharged = previous if previous is not self._charged else None
-        spent_s = self._paused_s
-        if uncharged is not None:
+        new_snapshot = previous if previous is not self._charged else None
+        new_cost_s = self._paused_s
+        if new_snapshot is not None:
             # The device's delay counts only up to the duration of the copy. Any more has another cause, such as an
             # evaluation. `contended_s` is the time for which sealing has competed for a core.
-            spent_s = max(spent_s, min(device_s, spent_s + uncharged.overlapped_s)) + uncharged.contended_s
-        setup_s = uncharged.setup_s if uncharged is not None else 0.0
+            new_cost_s = (
+                max(new_cost_s, min(device_s, new_cost_s + new_snapshot.overlapped_s)) + new_snapshot.contended_s
+            )
+        setup_s = new_snapshot.setup_s if new_snapshot is not None else 0.0
 
         # The ranks take the maximum of each value. So a flag in `worst` is set if it is set on any rank.
-        own = {
+        local_values = {
             "lent_newer": lent_newer,
             "lent_older": lent_older,
             "not_ready": accumulating or is_sealing,
@@ -129,19 +135,19 @@ class SnapshotExchange:
             "step_s": self._step_s,
             "trained_s": started - self._began_at,
             "steps_left": max(0, last_step - step),
-            "spent_s": spent_s - setup_s,
+            "spent_s": new_cost_s - setup_s,
             "setup_s": setup_s,
             "slot": int(slot),
             "earlier_s": self._earlier_s,
             "mirror_wait_s": mirror_wait_s,
-            "copy_s": spent_s - setup_s if uncharged is not None else 0.0,
+            "copy_s": new_cost_s - setup_s if new_snapshot is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
             "torn": previous is not None and previous.torn,
             "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
             # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
             "exchange_s": -self._exchange_s,
         }
-        worst = dict(zip(own, self._consensus.largest([*own.values()]), strict=True))
+        worst = dict(zip(local_values, self._consensus.largest([*local_values.values()]), strict=True))
 
         self._continued_at = time.perf_counter()
         self._exchange_s = self._continued_at - started

@@ -356,6 +356,14 @@ class MemoryTier:
                 self._warn_once(reason, kind="delay")
 
     def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+        """Confirm the previous snapshot, list the live tensors, and copy them if every rank has its slot. Collective.
+
+        Only a capture shows how large a slot must be. So the first snapshot of a large state takes two calls:
+
+        1. The first starts a thread that allocates the slot (`_prepare`). Under `auto`, the cadence then declines.
+        2. A later one finds the slot ready and copies (`_copy`). That also starts to prepare the other slot, so the
+           following snapshots need no `_prepare`, unless one has failed.
+        """
         cadence = self._cadence
         checkpoints = self._checkpoints
         is_previous_sealed = measured.cost_s is not None  # on every rank
@@ -369,19 +377,19 @@ class MemoryTier:
             if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
-        omitted = cache(lambda: self._find_omitted(state))  # it reads the whole base model
+        find_omitted = cache(lambda: self._find_omitted(state))  # cached, because it reads the whole base model
         if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
-        if not is_previous_sealed:  # some rank may lack its slot, whose size only a capture shows
-            self._guard.wrap(lambda: self._prepare(state, omitted()))()
-            slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
-            if not cadence.allows(progress.step, replace(measured, slot=slot), occasion):
+        if not is_previous_sealed:
+            self._guard.wrap(lambda: self._prepare(state, find_omitted()))()
+            slowest_slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
+            if not cadence.allows(progress.step, replace(measured, slot=slowest_slot), occasion):
                 return
 
         cadence.taken(progress.step, measured)
         pins = self._unsettled is None and cadence.pinning_pays(measured)
-        self._guard.wrap(lambda: self._copy(state, omitted(), pins=pins))()
+        self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}

@@ -98,6 +98,13 @@ class ManagedTraining(Saver, DiskPolicy):
         finish                  after the last step
         close                   in any case
 
+    It works through three objects:
+
+        _checkpoints   the *framework's* checkpoints, which also identify this training
+        _saver         takes and restores *zrun's* snapshots and checkpoints
+        _sequence      is shared by the process's trainings. It has the newest state of earlier attempts, and the step
+                       and values that `_saver` stores. Its `open()` returns the connection among the ranks
+
     The methods do nothing unless it is `active`. `world_size` is the framework's.
     """
 
@@ -181,7 +188,7 @@ class ManagedTraining(Saver, DiskPolicy):
         return None
 
     def _offer(self) -> Candidate | None:
-        """Compare this training with the `owner` of the newest state, and act on the match.
+        """Compare this training with the one that saved the newest state, and act on the match.
 
         CONTINUES   an earlier attempt began it: offer the state, if it is this training's
         REPEATS     it comes before the saved training, and is run again: save nothing
@@ -193,18 +200,18 @@ class ManagedTraining(Saver, DiskPolicy):
         is_leader = self._context.rank == 0
         ranks = sequence.open()
         run_state = sequence.newest.run_state if sequence.newest is not None else {}
-        owner = run_state.get("training")
-        if is_leader and owner == self._checkpoints.id and sequence.settings.rollback_step is not None:
+        saved_training_id = run_state.get("training")
+        if is_leader and saved_training_id == self._checkpoints.id and sequence.settings.rollback_step is not None:
             self._checkpoints.roll_back()
 
-        match = self._checkpoints.match(owner) if is_leader else None
+        match = self._checkpoints.match(saved_training_id) if is_leader else None
         self.id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
         if match is None:
             self.step_aside("the training could not be identified")
             return None
 
         self._match = TrainingMatch(match)
-        if owner == self.id and self._match is TrainingMatch.CONTINUES:
+        if saved_training_id == self.id and self._match is TrainingMatch.CONTINUES:
             self._offered_step = run_state["step"]
             return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
         if self._match is TrainingMatch.REPEATS:
@@ -218,7 +225,7 @@ class ManagedTraining(Saver, DiskPolicy):
                 "Keep the model and the learning rate the same in every attempt, and give each training of a script "
                 "its own output directory.",
             )
-        elif is_leader and owner == self.id:  # the script asks for another starting point
+        elif is_leader and saved_training_id == self.id:  # the script asks for another starting point
             reject_earlier_states()
         return None
 
@@ -319,10 +326,10 @@ class ManagedTraining(Saver, DiskPolicy):
         self._move_to(done, done)
 
         # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
-        is_trial = self._offered_step > done
-        if is_trial:
+        defers_claim = self._offered_step > done
+        if defers_claim:
             self._unclaimed_step = self._sequence.step
-        self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not is_trial)
+        self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not defers_claim)
         self._saver.save_initial(None)
 
     def _move_to(self, done: int, job_step: int) -> None:
@@ -366,12 +373,16 @@ class ManagedTraining(Saver, DiskPolicy):
     def restoring(self) -> Iterator[None]:
         """Surround code without which the resume is wrong. An error ends the attempt.
 
-        A state that is damaged or does not fit is rejected for good. Most other errors are recorded, so that later
-        attempts can tell whether they recur.
+        What later attempts learn depends on the error:
+
+            a resume risk, missing frozen weights, unreadable storage    nothing, because the state may be sound
+            the state is damaged or does not fit (NOT_RESTORABLE)        it is rejected for good
+            another error of zrun's checkpoints, once the load began     nothing
+            any other, such as the script's or a device's (LoadError)    it is recorded, to see whether it recurs
         """
         try:
             yield
-        except (ResumeRiskError, FrozenMissingError, UnreadableError):  # these say nothing against the state
+        except (ResumeRiskError, FrozenMissingError, UnreadableError):
             raise
         except Exception as error:
             is_of_checkpoints = isinstance(error, CheckpointError) and not isinstance(error, LoadError)
@@ -462,7 +473,7 @@ class ManagedTraining(Saver, DiskPolicy):
             "position": position,
         }
 
-    # As a Saver and a DiskPolicy
+    # Overrides of Saver. `safe_point` has the Training end the step, which calls `snapshot` and then `save`.
 
     def begin_step(self) -> None:
         self._saver.begin_step()
@@ -508,12 +519,15 @@ class ManagedTraining(Saver, DiskPolicy):
     def on_any_rank(self, own: bool) -> bool:
         return self._saver.on_any_rank(own)
 
+    # Overrides of DiskPolicy. `_saver` asks them before it writes a checkpoint that nobody has requested.
+
     def find_other_save(self) -> OtherSave | None:
         if not self._sequence.cache.counts_other_saves or (save := self._checkpoints.newest_save()) is None:
             return None
         return OtherSave(save.step + self._offset, save.ended_at)
 
     def wants_timed_save(self) -> bool:
+        """Return whether the cache has room for a checkpoint on every rank."""
         return not self._sequence.open().on_any_rank(not self._sequence.cache.admits())
 
     def has_room(self) -> bool:

@@ -59,9 +59,15 @@ from zrun.watch.steps.training import training_of
 class SealedCheckpoints(Saver):
     """The saver of ZrunCallback and Resumable. Create it and call its methods on every rank, in the same order.
 
-    The framework can save only at certain points of its loop, which may precede the safe point. So the callback asks
-    `is_requested` there, has the framework save, and seals the checkpoint with `saved`. At the safe point, this saver
-    only tells the Training how that went.
+    The framework writes the checkpoints, and can do so only at certain points of its loop, which may precede the safe
+    point. A request to save or stop after step 40 therefore goes like this:
+
+    1. After that step, the callback asks `is_requested`, and gets True.
+    2. It has the framework write a checkpoint, directly or through `save_for_request`.
+    3. It calls `saved`, as after any checkpoint of the framework. That writes the seal, and sets `_sealed_step` to 40.
+    4. It calls `end_step`. At the safe point, the Training calls `save`, which only answers whether step 40 is sealed.
+
+    `save_requested`, `save` and `on_any_rank` override Saver's methods, for the Training to call.
 
     Before the first step, the order is `choose`, `take_seed`, `begin` and `track_models`. `end` follows the last step.
     """
@@ -89,7 +95,10 @@ class SealedCheckpoints(Saver):
     def choose(
         self, own: CheckpointList, requested: CheckpointList | None, find_defect: DefectCheck, *, reader: bool
     ) -> Selection:
-        """Select this job's checkpoint in `own`, or else any job's in `requested`, and rename the damaged newer ones.
+        """Select the checkpoint to resume from, and rename the damaged newer ones.
+
+        `own` lists the folder into which this job saves; a checkpoint that the job has sealed there comes first.
+        `requested` lists those from which the script asks to start, which may be any job's.
 
         Rank 0's candidates count, and every rank must find the chosen one complete. `find_defect` checks a checkpoint
         without a seal. A `reader` verifies every byte instead of only sizes: set it on one rank per file system.
@@ -102,11 +111,12 @@ class SealedCheckpoints(Saver):
         job = env.get(env.JOB)
         requested_candidates = requested.candidates if requested is not None else []
         own_candidates = own.candidates if job else []
-        lists = [
+        # All ranks adopt rank 0's two listings. Only JSON can be sent, so a candidate travels as [path, step].
+        local_listings = [
             [[str(candidate.path), candidate.step] for candidate in listing]
             for listing in (own_candidates, requested_candidates)
         ]
-        own_pairs, requested_pairs = self.consensus.broadcast_from_rank_zero(lists)
+        own_pairs, requested_pairs = self.consensus.broadcast_from_rank_zero(local_listings)
         own_steps = {Path(path): step for path, step in own_pairs}
         requested_steps = {Path(path): step for path, step in requested_pairs}
 
@@ -128,6 +138,8 @@ class SealedCheckpoints(Saver):
             for text in chooser.rename_skipped(chosen):
                 self.context.warn(text)
         if chosen.path is not None:
+            # Have zrun check the framework's coming load. Trainer ignores weights that were saved under older names,
+            # so if any differ, `reload` reads them again through `from_pretrained`.
             hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         self.barrier()
         return chosen
@@ -156,7 +168,7 @@ class SealedCheckpoints(Saver):
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
         for index, order in enumerate(self._bucket_orders):
-            # `resume` restores the saved layout. Both calls return a warning if they have one.
+            # `obstacle` says why this DDP cannot resume exactly. `resume` restores its buckets, and may warn too.
             for text in (
                 order.obstacle(),
                 order.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
@@ -169,6 +181,7 @@ class SealedCheckpoints(Saver):
                 f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
                 "which samples come next, and losses will differ from an uninterrupted run"
             )
+        # If the script has a Session, that serves the requests to save and stop.
         if not self._training.uses_session:
             self._training.add_saver(self)
         return facts
@@ -186,6 +199,7 @@ class SealedCheckpoints(Saver):
         # There is state to restore, so the guard must not turn an error into a warning.
         self._models = models()
         try:
+            # `insist` retries a failed read once, and then raises UnreadableError, which ends the attempt.
             saved = reads.insist(
                 chosen.path, functools.partial(rank_files.read, chosen.path, saving_rank, digests[saving_rank])
             )
@@ -254,8 +268,8 @@ class SealedCheckpoints(Saver):
             framework_steps_of(self.context).on_safe_point(step, last=last)
 
     def save_requested(self) -> None:
+        """Note whether the save request that the Training has just found is the user's or the supervisor's."""
         if self.rank == 0:
-            # Called for its effect: it notes whether the request is from the user or from the supervisor.
             extra_saves_of(self.context).take_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the framework has saved by now
@@ -273,7 +287,7 @@ class SealedCheckpoints(Saver):
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)
 
     def barrier(self) -> None:
-        """Wait for all ranks."""
+        """Wait for all ranks, by exchanging a number that nobody uses."""
         self.consensus.numbers(0)
 
     def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
@@ -293,13 +307,14 @@ class SealedCheckpoints(Saver):
                 "arrivals": [order.state() for order in self._bucket_orders],
                 "ranks": self.consensus.gather(own),
             }
-            digests, failures = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
-            if any(digests):
-                facts["rank_files"] = list(digests)
+            # Each rank adds its file of flags and buffers. The seal is written only if none of them has failed.
+            file_digests, file_errors = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
+            if any(file_digests):
+                facts["rank_files"] = list(file_digests)
 
-            problem = failures[self.rank]
+            local_error = file_errors[self.rank]
             sealed = None
-            if writer and not any(failures):
+            if writer and not any(file_errors):
                 try:
                     # `close` computes the checksums and writes the seal.
                     sealed = seal.close(
@@ -311,24 +326,24 @@ class SealedCheckpoints(Saver):
                         facts=facts,
                     )
                 except OSError as error:
-                    problem = f"{error.filename or checkpoint}: {error.strerror or error}"
-            answers = self.consensus.gather([problem, sealed is not None])
+                    local_error = f"{error.filename or checkpoint}: {error.strerror or error}"
+            rank_outcomes = self.consensus.gather([local_error, sealed is not None])
 
-        problems = [text for text, _ in answers if text is not None]
-        if problems:
-            text = "; ".join(problems)
+        all_errors = [text for text, _ in rank_outcomes if text is not None]
+        if all_errors:
+            text = "; ".join(all_errors)
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
             self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
         elif self.rank == 0 and sealed is not None:
             self._report_saved(checkpoint, sealed, started_at)
-        if not problems and any(is_sealed for _, is_sealed in answers):
+        if not all_errors and any(is_sealed for _, is_sealed in rank_outcomes):
             self._sealed_step = self._training.step
 
     def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
-        """Return the digest of this rank's file, if it needs one, and the error that kept it from being written."""
+        """Write this rank's file. Return (digest, None), (None, error text), or (None, None) if it needs no file."""
         changes = [self._guard.wrap(model.capture)() or {} for model in self._models]
         try:
-            return rank_files.write(checkpoint, self.rank, changes) if any(changes) else None, None
+            return (rank_files.write(checkpoint, self.rank, changes) if any(changes) else None), None
         except OSError as error:
             return None, str(error)
 

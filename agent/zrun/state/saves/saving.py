@@ -99,6 +99,13 @@ class CheckpointManager:
     It adds policy to a Checkpointer: when a save is due, how failures count, and what the agent is told. StateSaver
     calls `restore` or `adopt`, and then `initial`. After each step it asks `due`, and if the ranks have `agreed`, calls
     `save` or `save_now`. `finish` or `abandon` ends the training.
+
+    One save goes through three steps, and only one is in flight at a time:
+
+    1. `_request` has the Checkpointer (`_checkpoints`) copy the state, and start a thread that writes it.
+    2. That thread ends by calling `_report_outcome`, so the agent hears of the result at once.
+    3. `_settle` takes the result on the training thread, often only at the next save. Only then does it
+       count in `_saved_step` or `_failures`, so these change at the same step on all ranks.
     """
 
     def __init__(

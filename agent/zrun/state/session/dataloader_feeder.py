@@ -64,6 +64,14 @@ class DataLoaderFeeder(Feeder):
 
     Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
     one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
+
+    A resume at batch 30 of epoch 2 goes like this:
+
+    1. `load_sampler_state` keeps the state in `_saved`, and `seek` sets `epoch` and `batch_index`.
+    2. The first `read` calls `_open`, which returns to the origin, and sets `_expected` to [30, the saved digest].
+    3. An IndexedPass draws the same order as before, and calls `on_order`, which gives the sampler its saved state.
+    4. The pass calls `_on_pass` for the positions that it comes to. At 30, an equal digest clears `_expected`.
+    5. If `_expected` is still set after the read, the data has changed, and `read` reports that.
     """
 
     kind = "dataloader"
@@ -95,13 +103,13 @@ class DataLoaderFeeder(Feeder):
             _KNOWN_LOADERS
         )
         """The loader's class overrides `__iter__`."""
+        # Skipping by index needs one batch for each that the sampler yields. `inner` differs from `base` only if
+        # Accelerate has prepared it, and then only a plain DataLoaderShard qualifies. A wrapper with another length
+        # regroups the batches.
         maps_one_to_one = base is inner or (
             type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
         )
-        maps_one_to_one &= passes.length_of(loader) in (
-            None,
-            passes.length_of(inner),
-        )  # otherwise a wrapper regroups batches
+        maps_one_to_one &= passes.length_of(loader) in (None, passes.length_of(inner))
         self._indexed = maps_one_to_one and not (self._iterable or self._stateful or self._overrides_iter)
         """Batches can be skipped by their indices, with an IndexedPass. Otherwise it takes a StreamPass."""
         self._order = OrderState(inner, self.sampler, wrappers)
@@ -196,12 +204,14 @@ class DataLoaderFeeder(Feeder):
 
         Each rank saves its own, whereas only rank 0's cursor is saved: streams may end their epochs at different steps.
         """
-        samples = self._resizer.record(self.epoch, self.batch_index)
-        own = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": samples}}
+        resizer_record = self._resizer.record(self.epoch, self.batch_index)
+        rank_state = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": resizer_record}}
         if self._pass is None:
-            return own | (self._saved or {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)})
+            return rank_state | (
+                self._saved or {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)}
+            )
         order = self._order.state_dict() if self._indexed else None
-        return own | {"order": order, "origin": self._origin, **self._pass.state_dict()}
+        return rank_state | {"order": order, "origin": self._origin, **self._pass.state_dict()}
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
         self._saved = state
@@ -510,13 +520,14 @@ class DataLoaderFeeder(Feeder):
         if not self._indexed:
             return
         # [position, digest of the indices] of the next batch, or None at the end of the epoch.
-        following = current.state_dict()["next"]
-        rank_digests = self._ranks.gather([self._replica.rank, following and following[1], sampled_digest(batch)])
+        next_batch = current.state_dict()["next"]
+        rank_digests = self._ranks.gather([self._replica.rank, next_batch and next_batch[1], sampled_digest(batch)])
+        # Each replica must contribute exactly one pair. A further pair means that its ranks have different indices.
         if len({(replica, indices) for replica, indices, _ in rank_digests}) > self._replica.size:
             raise UsageError(
                 "the DataLoader gives different samples to ranks that hold parts of one model replica",
                 "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
             )
-        identical = following and len({(indices, content) for _, indices, content in rank_digests}) == 1
+        identical = next_batch and len({(indices, content) for _, indices, content in rank_digests}) == 1
         if identical and self._replica.size > 1 and self._ranks.rank == 0:
             self._context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")
