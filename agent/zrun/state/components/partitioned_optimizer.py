@@ -30,7 +30,7 @@ from zrun.watch.objects.engines.adapter import Partition, Segment
 from zrun.watch.objects.engines.segments import shards_of
 from zrun.watch.objects.shards import Replication, Shard
 
-_SCALARS: Final = ("/step", "/mu_product", "/eta", "/mu")
+_SCALAR_STATE_SUFFIXES: Final = ("/step", "/mu_product", "/eta", "/mu")
 """The scalar state of torch's optimizers, which its shape does not identify if the parameter is a scalar too."""
 
 
@@ -115,7 +115,7 @@ class PartitionedOptimizerState(OptimizerState):
     def _key(self, segment: Segment) -> str:
         return f"{self.name}/{self._name(segment.parameter)}"
 
-    def _bound_key(self, partition: Partition) -> str:
+    def _unsplit_state_key(self, partition: Partition) -> str:
         """Return the key for state that cannot be split by parameter, and so is bound to this rank's partition."""
         return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
 
@@ -133,7 +133,7 @@ class PartitionedOptimizerState(OptimizerState):
         if not state or not parameter.numel():
             return
 
-        key = self._bound_key(partition)
+        key = self._unsplit_state_key(partition)
         tensors: dict[str, torch.Tensor] = {}
         # `encode` returns JSON with a name in the place of each tensor, and adds the tensors to its third argument.
         encoded = encode(dict(state), key, tensors)
@@ -171,7 +171,7 @@ class PartitionedOptimizerState(OptimizerState):
         if source.has(f"master/{saved_name}"):
             saved_name = f"master/{saved_name}"
         allocator = StateAllocator(source, (saved_name, parameter), group)
-        key = self._bound_key(partition)
+        key = self._unsplit_state_key(partition)
         # State that was saved whole can be read back if the partition is laid out as before.
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
@@ -197,7 +197,7 @@ class PartitionedOptimizerState(OptimizerState):
             """
             target = live_tensors.get(name)
             # Scalar state, such as `step`, comes from the template alone.
-            if not source.shape(name) and (len(template.shape) or name.endswith(_SCALARS)):
+            if not source.shape(name) and (len(template.shape) or name.endswith(_SCALAR_STATE_SUFFIXES)):
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target

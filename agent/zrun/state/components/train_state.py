@@ -286,7 +286,7 @@ class TrainState:
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
             # Skip the outermost optimizer, and any inner one that has the very same groups.
-            if _forwards(optimizer, self.optimizers[name.partition("/")[0]]):
+            if _shares_state(optimizer, self.optimizers[name.partition("/")[0]]):
                 continue
             for index, parameter in enumerate(member for group in get_groups(optimizer) for member in group):
                 if id(parameter) not in known:
@@ -312,7 +312,7 @@ class TrainState:
 
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
-            if name in self.optimizers or not any(_forwards(optimizer, state.optimizer) for state in states):
+            if name in self.optimizers or not any(_shares_state(optimizer, state.optimizer) for state in states):
                 initial_groups = self._initial_groups.setdefault(name, get_groups(optimizer))
                 groups = self._engines.partitions(optimizer)
                 weights = self._engines.weights
@@ -578,7 +578,7 @@ class TrainState:
         return warnings + (self._streams.resume(source) if self._streams else [])
 
 
-def _forwards(optimizer: Optimizer, other: Optimizer) -> bool:
+def _shares_state(optimizer: Optimizer, other: Optimizer) -> bool:
     """Whether one optimizer only wraps the other, so that both have the same state and groups."""
     return optimizer.state is other.state and optimizer.param_groups is other.param_groups
 

@@ -180,7 +180,7 @@ class FrozenTensors:
         if writer is None or not writer.is_idle or not (keys := self._unstored()):
             return
         try:
-            live = self._live(keys)
+            live = self._pair_with_tensors(keys)
             # A shard that is no longer among the frozen ones counts as changed too.
             self._changed |= {self._owned[key] for key in keys} - {shard for shard, _ in live}
             self._changed.update(writer.write_batch(live))
@@ -272,7 +272,7 @@ class FrozenTensors:
             return [pair for pair in live if pair[0] in wanted]
 
         try:
-            live = self._live(set(self._uncompared) | self._unstored())
+            live = self._pair_with_tensors(set(self._uncompared) | self._unstored())
             self._writer.write_rest(unstored)
         except (CheckpointError, RuntimeError) as error:
             self._writer.failed = f"{type(error).__name__}: {error}"
@@ -377,7 +377,7 @@ class FrozenTensors:
         shards = {key: self._owned[key] for key in list(self._not_in_files)}
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
 
-    def _live(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:
+    def _pair_with_tensors(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:
         """Pair the description of each owned shard in `keys` with the script's tensor, if that is still frozen."""
         return [
             (self._owned[shard.key], shard.local) for shard in self._train_state.frozen_shards() if shard.key in keys

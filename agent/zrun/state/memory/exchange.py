@@ -55,15 +55,15 @@ class SnapshotExchange:
         self._consensus = consensus
         self._node_ranks = node_ranks
         # Moments: the training's start, the start of the steps being timed, and the end of the last meeting or pause.
-        self._began_at = self._last_time = self._continued_at = time.perf_counter()
+        self._began_at = self._steps_timed_from = self._continued_at = time.perf_counter()
         self._last_step = resumed
         self._step_s = 1e-6
         # Durations on this rank: the lost lead, the last meeting, and the pauses that are not charged yet. Agreed by
         # all ranks: the total cost so far, and the cost of the last snapshot.
-        self._lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
+        self._lost_lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
         self._setup_s = 0.0
         """The total time of the pauses for allocating."""
-        self._charged: Snapshot | None = None
+        self._last_charged: Snapshot | None = None
         """The last snapshot whose cost is in the total."""
 
     def step_done(self) -> None:
@@ -71,15 +71,15 @@ class SnapshotExchange:
 
         A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step.
         """
-        if self._lead_s:
-            self._paused_s += min(self._lead_s, time.perf_counter() - self._continued_at)
-            self._lead_s = 0.0
+        if self._lost_lead_s:
+            self._paused_s += min(self._lost_lead_s, time.perf_counter() - self._continued_at)
+            self._lost_lead_s = 0.0
 
     def await_devices(self, devices: set[torch.device]) -> None:
         """Wait for the queued kernels. They belong to the step, for the cadence and for the watchdog alike."""
         started = time.perf_counter()
         synchronize(devices)
-        self._lead_s += time.perf_counter() - started
+        self._lost_lead_s += time.perf_counter() - started
 
     @contextmanager
     def pause(self) -> Iterator[None]:
@@ -88,7 +88,7 @@ class SnapshotExchange:
         yield
         self._continued_at = time.perf_counter()
         self._paused_s += self._continued_at - started
-        self._last_time += self._continued_at - started  # it is no part of a step
+        self._steps_timed_from += self._continued_at - started  # it is no part of a step
 
     def meet(
         self,
@@ -114,9 +114,9 @@ class SnapshotExchange:
         previous = snapshots.pending
         lent_newer, lent_older = snapshots.lent()
         if step > self._last_step:
-            self._step_s = (started - self._last_time) / (step - self._last_step)
+            self._step_s = (started - self._steps_timed_from) / (step - self._last_step)
 
-        new_snapshot = previous if previous is not self._charged else None
+        new_snapshot = previous if previous is not self._last_charged else None
         new_cost_s = self._paused_s
         if new_snapshot is not None:
             # The device's delay counts only up to the duration of the copy. Any more has another cause, such as an
@@ -159,9 +159,9 @@ class SnapshotExchange:
             if worst["copy_s"]:
                 self._cost_s = worst["copy_s"] - worst["exchange_s"]
             self._paused_s = 0.0
-            self._charged = previous
+            self._last_charged = previous
             self._last_step = step
-            self._last_time = self._continued_at
+            self._steps_timed_from = self._continued_at
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 
         return Readiness(

@@ -126,7 +126,7 @@ class MemoryTier:
         self._train_state = train_state
         self._checkpoints = checkpoints
         self._frozen = frozen
-        self._unsettled = frozen
+        self._frozen_in_comparison = frozen
         """`frozen`, until the ranks know what to omit."""
 
         node = this_node(origin.world_size)
@@ -147,12 +147,12 @@ class MemoryTier:
 
         On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
         """
-        self._lends = context.settings.memory_every == "auto"
+        self._lends_to_saves = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
         self._postponed_at: float | None = None
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
-        self._holding = False
+        self._slots_allocated = False
         """The slots take up memory that the node's budget could ask back."""
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
@@ -204,7 +204,7 @@ class MemoryTier:
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
             self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
         self._overlap.cancel_timing()
-        if self._captured is None or not self._lends:
+        if self._captured is None or not self._lends_to_saves:
             return self._captured, None
         # The slot stays lent as long as the function returns True, that is while the save is running.
         return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
@@ -232,7 +232,7 @@ class MemoryTier:
     def finish(self) -> None:
         """Release the slots after a normal end. No save may be in flight."""
         with self._slots_lock:
-            self._holding = False
+            self._slots_allocated = False
             self._captured = None
             self._preparation.stop()
             self._snapshots.release()
@@ -264,15 +264,15 @@ class MemoryTier:
 
     def _watch_budget(self, at_boundary: bool) -> None:
         """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
-        if at_boundary or not self._holding or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+        if at_boundary or not self._slots_allocated or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
             return
         if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
             self._freeing = start_thread(self._guard, self._device, self._free_slots)
 
     def _free_slots(self) -> None:
         with self._slots_lock:
-            if self._holding and self._captured is None and not any(self._snapshots.lent()):
-                self._holding = False
+            if self._slots_allocated and self._captured is None and not any(self._snapshots.lent()):
+                self._slots_allocated = False
                 self._preparation.stop()
                 self._snapshots.free()
                 if self._context.heartbeat is not None:
@@ -334,10 +334,10 @@ class MemoryTier:
 
     def _awaits_comparison(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
-        if self._unsettled is None:
+        if self._frozen_in_comparison is None:
             return False
-        if self._unsettled.is_settled():
-            self._unsettled = None
+        if self._frozen_in_comparison.is_settled():
+            self._frozen_in_comparison = None
             return False
         if self._cadence.is_first_late(step, measured, FIRST_DELAY_S):
             return False
@@ -350,7 +350,7 @@ class MemoryTier:
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
             # Go on lending only if there is no memory for a save's own copy.
-            self._lends &= measured.node_bytes > staging_limit()
+            self._lends_to_saves &= measured.node_bytes > staging_limit()
             if self._checkpoints.consensus.rank == 0:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
@@ -378,7 +378,7 @@ class MemoryTier:
                 self._warn_once(str(error))
             return
         find_omitted = cache(lambda: self._find_omitted(state))  # cached, because it reads the whole base model
-        if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
+        if self._lends_to_saves:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
         if not is_previous_sealed:
@@ -388,7 +388,7 @@ class MemoryTier:
                 return
 
         cadence.taken(progress.step, measured)
-        pins = self._unsettled is None and cadence.pinning_pays(measured)
+        pins = self._frozen_in_comparison is None and cadence.pinning_pays(measured)
         self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
@@ -401,7 +401,7 @@ class MemoryTier:
         except (CheckpointError, OSError) as error:
             self._warn_once(str(error))
         else:
-            self._holding = True
+            self._slots_allocated = True
             self._preparation.start(slot)
             self._preparation.wait_briefly()
 
@@ -414,7 +414,7 @@ class MemoryTier:
             self._warn_once(str(error))
             return
 
-        self._holding = True
+        self._slots_allocated = True
         if snapshot.setup_s < _ALLOCATING_S:
             self._overlap.begin_timing()
         if self._context.heartbeat is not None:

@@ -120,7 +120,7 @@ class SealedCheckpoints(Saver):
         own_steps = {Path(path): step for path, step in own_pairs}
         requested_steps = {Path(path): step for path, step in requested_pairs}
 
-        foreign = {path for paths in self.consensus.gather(_foreign(own_steps, job)) for path in paths}
+        foreign = {path for paths in self.consensus.gather(_not_sealed_by_job(own_steps, job)) for path in paths}
         candidates = [
             Candidate(path, step, Origin.JOB if path in own_steps and str(path) not in foreign else Origin.OTHER)
             for path, step in (own_steps | requested_steps).items()
@@ -308,7 +308,7 @@ class SealedCheckpoints(Saver):
                 "ranks": self.consensus.gather(own),
             }
             # Each rank adds its file of flags and buffers. The seal is written only if none of them has failed.
-            file_digests, file_errors = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
+            file_digests, file_errors = zip(*self.consensus.gather(self._write_rank_file(checkpoint)), strict=True)
             if any(file_digests):
                 facts["rank_files"] = list(file_digests)
 
@@ -339,7 +339,7 @@ class SealedCheckpoints(Saver):
         if not all_errors and any(is_sealed for _, is_sealed in rank_outcomes):
             self._sealed_step = self._training.step
 
-    def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
+    def _write_rank_file(self, checkpoint: Path) -> tuple[str | None, str | None]:
         """Write this rank's file. Return (digest, None), (None, error text), or (None, None) if it needs no file."""
         changes = [self._guard.wrap(model.capture)() or {} for model in self._models]
         try:
@@ -362,7 +362,7 @@ class SealedCheckpoints(Saver):
         )
 
 
-def _foreign(paths: Iterable[Path], job: str) -> list[str]:
+def _not_sealed_by_job(paths: Iterable[Path], job: str) -> list[str]:
     """Return the checkpoints that this job has not sealed."""
     return [str(path) for path in paths if reads.insist(path, functools.partial(_is_foreign, path, job))]
 

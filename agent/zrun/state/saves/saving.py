@@ -104,7 +104,7 @@ class CheckpointManager:
 
     1. `_request` has the Checkpointer (`_checkpoints`) copy the state, and start a thread that writes it.
     2. That thread ends by calling `_report_outcome`, so the agent hears of the result at once.
-    3. `_settle` takes the result on the training thread, often only at the next save. Only then does it
+    3. `_wait_and_record` takes the result on the training thread, often only at the next save. Only then does it
        count in `_saved_step` or `_failures`, so these change at the same step on all ranks.
     """
 
@@ -174,7 +174,7 @@ class CheckpointManager:
             finite_loss=recorder_of(context).finite_loss,
         )
         self.frozen = FrozenSaves(context, self._checkpoints)
-        self._retention: Retention | None = None
+        self._retention_to_check: Retention | None = None
         """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
 
         if settings.rollback_step is not None and not self._training.has_restored:
@@ -265,7 +265,7 @@ class CheckpointManager:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
-            self._retention = keep if fits and self._training.uses_session else None
+            self._retention_to_check = keep if fits and self._training.uses_session else None
 
         self.claim(progress.step if progress else 0)
         self.frozen.begin(restored=progress is not None, from_scratch=True)
@@ -358,7 +358,7 @@ class CheckpointManager:
             if not self._request(progress, hold_s=_HELD_S):
                 return
             if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
-                self._settle()
+                self._wait_and_record()
 
     def due(self, step: int, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank.
@@ -412,7 +412,7 @@ class CheckpointManager:
         """
         with in_phase(self._context, Phase.SAVE):
             if self._request(progress, reusable) and self._failures >= FAILURES_IN_A_ROW - 1:
-                self._settle()
+                self._wait_and_record()
         if self._failures >= FAILURES_IN_A_ROW:
             error = self._last_error
             raise CheckpointError(
@@ -426,7 +426,7 @@ class CheckpointManager:
         """Save the completed step, wait, and return whether it succeeded. Call on all ranks at the same step."""
         with in_phase(self._context, Phase.SAVE):
             self._request(progress, reusable)
-            self._settle()
+            self._wait_and_record()
         return self._saved_step == progress.step
 
     def save_again(self, progress: Progress) -> bool:
@@ -438,7 +438,7 @@ class CheckpointManager:
     def finish(self) -> None:
         """Wait for the save in progress, if any, and free its copy of the state."""
         with in_phase(self._context, Phase.SAVE):
-            self._settle()
+            self._wait_and_record()
             self._checkpoints.release_buffers()
 
     def abandon(self) -> None:
@@ -456,7 +456,7 @@ class CheckpointManager:
             return False
 
         self._cadence_s = time.monotonic() - self._requested_at
-        waited_s = self._settle(due=step) if checkpoints.in_flight != step else 0.0
+        waited_s = self._wait_and_record(due=step) if checkpoints.in_flight != step else 0.0
         if step in (self._saved_step, checkpoints.in_flight):
             return False
 
@@ -477,7 +477,7 @@ class CheckpointManager:
             return False
         return True
 
-    def _settle(self, due: int | None = None) -> float:
+    def _wait_and_record(self, due: int | None = None) -> float:
         """Wait for the save in progress, and record its result.
 
         If the save of step `due` is waiting for it, return the seconds of that delay. Otherwise return 0.
@@ -538,10 +538,10 @@ class CheckpointManager:
             self.on_end(outcome)
 
     def _check_room(self, saved_bytes: int) -> None:
-        if self._retention is not None:
+        if self._retention_to_check is not None:
             room = space.measure_after(saved_bytes, self._directory)
-            if shortage := space.describe_shortage(room, self._directory, self._retention):
-                self._retention = None
+            if shortage := space.describe_shortage(room, self._directory, self._retention_to_check):
+                self._retention_to_check = None
                 self._context.warn(shortage)
 
     def _report_failure(self, step: int, error: CheckpointError) -> None:

@@ -130,7 +130,7 @@ class DataLoaderFeeder(Feeder):
         self._expected: list[int] | None = None
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
         self._script_rng: GlobalStates | None = None
-        """With `rng: stream`, the states to which `_isolated` returns the generators after a read."""
+        """With `rng: stream`, the states to which `_preserving_script_rng` returns the generators after a read."""
         self._has_compared_ranks = False
 
         self._resizer = Resizer(context)
@@ -150,7 +150,7 @@ class DataLoaderFeeder(Feeder):
         return self.epoch, self.batch_index
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:
-        self._in_lockstep = self._indexed or epoch_loop
+        self._epochs_end_together = self._indexed or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
         self._replica = replica
@@ -314,7 +314,7 @@ class DataLoaderFeeder(Feeder):
     def _rescale(self, length: int | None) -> None:
         """Without a position in samples, continue at the same fraction of the epoch, rounded down."""
         self._keep_shared_state()
-        if self.batch_index or (self._ordinal and not self._in_lockstep):
+        if self.batch_index or (self._ordinal and not self._epochs_end_together):
             self.batch_index = self.batch_index * (self.length or 0) // length if length and self._indexed else 0
             self._risk(
                 f"the number of ranks or the DataLoader's settings changed, so epoch {self.epoch} continues at batch "
@@ -333,7 +333,7 @@ class DataLoaderFeeder(Feeder):
             self._seeds.derive(self.epoch, 0).apply()
 
     def completed_epochs(self) -> int:
-        return self.epoch if self._in_lockstep else min(self._ranks.numbers(self.epoch))
+        return self.epoch if self._epochs_end_together else min(self._ranks.numbers(self.epoch))
 
     def require_equal_steps(self, step: int) -> None:
         if not self._indexed and len(steps := set(self._ranks.numbers(step))) > 1:
@@ -377,7 +377,7 @@ class DataLoaderFeeder(Feeder):
 
     def read(self, step: int) -> Share | None:
         """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
-        with self._isolated():
+        with self._preserving_script_rng():
             self._pass = self._pass or self._open()
             try:
                 batch = self._pass.read()
@@ -433,7 +433,7 @@ class DataLoaderFeeder(Feeder):
 
     def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
         assert self._pass is not None
-        with self._isolated():
+        with self._preserving_script_rng():
             return self._pass.has_next()
 
     def end_epoch(self, epoch: int, step: int) -> None:
@@ -451,7 +451,7 @@ class DataLoaderFeeder(Feeder):
             self._pass.close()
 
     @contextmanager
-    def _isolated(self) -> Iterator[None]:
+    def _preserving_script_rng(self) -> Iterator[None]:
         """With `rng: stream`, keep the seeding of reads from affecting the script's random numbers."""
         self._script_rng = current_states() if self._context.settings.rng == "stream" else None
         yield
@@ -493,7 +493,7 @@ class DataLoaderFeeder(Feeder):
             stream.begin()
             return stream
         # In a loop over epochs, each batch left unread would add a step to the training.
-        stream.resume(saved, self._return_to_origin, may_give_up=not self._in_lockstep)
+        stream.resume(saved, self._return_to_origin, may_give_up=not self._epochs_end_together)
         if self._streams.has_reported_risk:
             self._expected = None
         return stream
