@@ -38,7 +38,7 @@ def _note(event: str, arguments: tuple[Any, ...]) -> None:
 def hand_over(private_folder: Path) -> dict[str, str]:
     """Return the variables for the rank. Never raises, because the other tasks are starting again."""
     places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
-    zruns_folders = tuple(f"{os.path.realpath(place)}/" for place in (private_folder, *places))
+    zruns_folders = tuple(f"{os.path.realpath(place)}/" for place in (str(private_folder), *places))
     file = private_folder / f"folders-{os.getpid()}.json"
 
     with suppress(OSError):
