@@ -97,6 +97,15 @@ def test_a_signal_that_follows_a_stop_is_not_announced_as_a_preemption(run, caps
     assert "SIGTERM: stopping" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("old_state", ["STOPPED", "FAILED"])
+def test_a_resumed_run_is_live_before_its_coordinator_has_replaced_the_old_verdict(run, fake_slurm, old_state):
+    begin(run, old_state)
+    (run.root / "resume.json").write_text("{}")
+    fake_slurm.jobs["7"]["JobState"] = "RUNNING"
+    assert shown_state() == "PENDING"
+    assert Job.find().status().live
+
+
 def test_a_hardware_fault_is_no_end_while_the_job_may_be_requeued(run, fake_slurm):
     begin(run, "FAILED", fault="hardware")
     fake_slurm.jobs["7"]["JobState"] = "RUNNING"

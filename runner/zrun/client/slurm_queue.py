@@ -6,6 +6,7 @@ show job` prints, such as `{"JobState": "PENDING", "Restarts": "1"}`. Empty fact
 Slurm purges a job soon after its end, which shows as the state FORGOTTEN.
 """
 
+import os
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -100,7 +101,10 @@ def look_up(folder: RunFolder | None) -> Standing | None:
     if folder is None or record is None:
         return None
 
-    standing = Standing(record, read_state(folder), is_stopped=slurm_record.is_stop_requested(folder))
+    # A coordinator renews the state before it removes the request, so the request is looked for first.
+    is_resuming = os.path.exists(folder.resume_request)  # noqa: PTH110 - Path.exists raises for an unreadable run
+    is_stopped = slurm_record.is_stop_requested(folder)
+    standing = Standing(record, read_state(folder), is_stopped=is_stopped, is_resuming=is_resuming)
     if not _must_ask_slurm(folder, standing):
         return standing
 

@@ -53,6 +53,7 @@ class Standing:
         facts: The job's fields from scontrol. They are empty without an answer, and None if there was no need to ask.
         is_stopped: `zrun stop` was given for this Slurm job.
         outlives_failure: zrun's batch script carries on after the run's failure, as after a hardware fault.
+        is_resuming: A launch has asked for a resume that no coordinator has taken up yet, so `run_state` is outdated.
 
     """
 
@@ -61,6 +62,7 @@ class Standing:
     facts: Mapping[str, str] | None = None
     is_stopped: bool = False
     outlives_failure: bool = False
+    is_resuming: bool = False
 
     @property
     def job(self) -> str:
@@ -107,7 +109,8 @@ class Standing:
         if self.has_begun and self.run_state == JobState.SUCCEEDED:
             return Phase.RELEASED
 
-        has_given_up = self.run_state in {JobState.STOPPED, JobState.FAILED} and not self.outlives_failure
+        goes_on = self.outlives_failure or self.is_resuming
+        has_given_up = self.run_state in {JobState.STOPPED, JobState.FAILED} and not goes_on
         if not self.facts:
             return Phase.RELEASED if self.has_begun and has_given_up else Phase.UNKNOWN
         if self.slurm_state in _IN_QUEUE:
@@ -118,7 +121,9 @@ class Standing:
             return Phase.WAITING if self.slurm_state == "COMPLETING" else Phase.STARTING
         if has_given_up:
             return Phase.RELEASED
-        return Phase.ENDING if self.run_state in FINAL else Phase.ACTIVE
+        if self.run_state not in FINAL:
+            return Phase.ACTIVE
+        return Phase.STARTING if self.is_resuming else Phase.ENDING
 
     @property
     def state(self) -> str:

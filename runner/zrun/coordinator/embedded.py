@@ -34,8 +34,6 @@ from zrun.decisions.job.state import Job
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import Leave
 
-RESUME_FILE = "resume.json"
-
 
 def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     """Register our environment, minus launcher variables and secrets, as the job's. Call before the replay."""
@@ -66,7 +64,7 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     `just_finished` means that the job's end was discovered only now, after the launch asked to continue it.
     """
     event_number = cluster.pipeline.last_n if just_finished else cluster.pipeline.committed_n
-    path = folder.root / RESUME_FILE
+    path = folder.resume_request
     if not cluster.jobs:
         _, spec_fields = read_spec(folder)
         is_fresh = bool(read_json(path).get("fresh"))
@@ -103,9 +101,18 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
         yield Command("resume", who="launch", options=options)
 
 
-def forget_resume(folder: RunFolder) -> None:
-    """Delete resume.json. Call after its request is committed."""
-    (folder.root / RESUME_FILE).unlink(missing_ok=True)
+async def forget_resume(cluster: Cluster, folder: RunFolder) -> None:
+    """Delete resume.json. Call after its request is committed.
+
+    The file also tells readers that verdict.json is from before the resume, so the verdict is written first.
+    """
+    if not await asyncio.to_thread(folder.resume_request.exists):
+        return
+
+    for job in cluster.jobs.values():
+        job.run_files.write_verdict()
+    await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)
+    await asyncio.to_thread(folder.resume_request.unlink, missing_ok=True)
 
 
 def read_spec(folder: RunFolder, override: Any = None) -> tuple[JobSpec, dict[str, Any]]:

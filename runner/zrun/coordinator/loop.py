@@ -94,7 +94,7 @@ async def run_cluster(
         # Delete the launch's request, resume.json, only once the events that it has caused are durable.
         if embedded is not None:
             await cluster.until_committed(last_n)
-            await asyncio.to_thread(forget_resume, embedded)
+            await forget_resume(cluster, embedded)
         yield sweep
     finally:
         sweeping.cancel()

@@ -52,6 +52,11 @@ class RunFolder:
         return self.root / "slurm-job-id"
 
     @property
+    def resume_request(self) -> Path:
+        """A launch's request to the next coordinator, which journals it as a `resume` command and removes it."""
+        return self.root / "resume.json"
+
+    @property
     def unasked(self) -> Path:
         """Exists if a launch has continued this run without being asked to. A rank lists changed settings in it."""
         return self.root / "continued-unasked"

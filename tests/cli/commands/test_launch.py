@@ -303,10 +303,10 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
     assert spec == {"name": "gpt2", "run": ["train.py"], "allow_changed": ["lr", "data"]}
-    assert lookup.read_json(supervision.resume_path(folder)) == {"spec": spec} | (
+    assert lookup.read_json(folder.resume_request) == {"spec": spec} | (
         {"relaunched": True} if state == "RUNNING" else {}
     )
-    supervision.resume_path(folder).unlink()
+    folder.resume_request.unlink()
     assert main(["resume", "gpt2"]) == 0
     assert lookup.read_json(folder.spec_json) == spec
 
@@ -326,7 +326,7 @@ def test_resume_gives_up_the_old_nodes_only_if_slurm_ended_them(
     monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
     monkeypatch.setattr("zrun.launch.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
     assert main(["resume", "gpt2"]) == 0
-    request = lookup.read_json(supervision.resume_path(folder))
+    request = lookup.read_json(folder.resume_request)
     assert request == {"relaunched": True} | ({"fenced": "Slurm"} if fenced else {})
     assert folder.slurm_job.read_text() == f"{job} {restarts} 3\n"
 
@@ -337,7 +337,7 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     job_file: Path, make_run: MakeRun, state: str
 ) -> None:
     folder = make_run("gpt2-0000aa", state=state)
-    asked = supervision.resume_path(folder)
+    asked = folder.resume_request
     assert main(["launch", str(job_file), "--allow-changed", "lr"]) == 0
     told = lookup.read_json(asked)["spec"]
     assert (told["run"], told["allow_changed"]) == (["train.py", "--lr", "1"], ["lr"])

@@ -42,7 +42,6 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor, wait_for_end
-from zrun.launch.supervisor.supervision import resume_path
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -180,7 +179,7 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
     if record is None or record["submission"] is None:
         return {}
     # Either no allocation has begun the run yet, or the last one has left its resume request unread.
-    is_due = record["restarts"] is None or "step" in read_json(resume_path(folder))
+    is_due = record["restarts"] is None or "step" in read_json(folder.resume_request)
     return record["submission"]["rollback"] if is_due else {}
 
 

@@ -21,7 +21,7 @@ from zrun.formats.logs.process_log import format_for_display, read_tail
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
-from zrun.launch.supervisor.supervision import living_children, log_path, resume_path
+from zrun.launch.supervisor.supervision import living_children, log_path
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0
@@ -47,7 +47,7 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
         atomic_files.write_json(
             folder.verdict, {**verdict, "state": "PENDING", "reason": "about to be resumed", "exit_code": None}
         )
-    atomic_files.write_json(resume_path(folder), options)
+    atomic_files.write_json(folder.resume_request, options)
 
 
 def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> StartedSupervisor:

@@ -78,11 +78,6 @@ def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
     return children
 
 
-def resume_path(folder: RunFolder) -> Path:
-    """Return the resume request file, which the next coordinator journals as a `resume` command and removes."""
-    return folder.root / "resume.json"
-
-
 def log_path(folder: RunFolder, program: str) -> Path:
     return folder.root / f"{program}.log"
 
@@ -187,7 +182,7 @@ class Supervision(ABC, Generic[C]):
         A coordinator that cannot write verdict.json, as on a full disk, reports the end by exiting with OVER_UNWRITTEN.
         """
         over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
-        return over and not resume_path(self.folder).exists()
+        return over and not self.folder.resume_request.exists()
 
     def _died(self, child: C, code: int | None, now: float) -> None:
         """Record a child's exit and schedule its restart. Give up if it has died too often in a row.
