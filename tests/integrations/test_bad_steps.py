@@ -38,20 +38,22 @@ def spoil(job, *rows):
 
 @pytest.mark.system("g++")
 @pytest.mark.parametrize(
-    ("arguments", "data"),
+    ("arguments", "cause"),
     [
-        pytest.param("trainer zero3 --stream", "batches 10, 12 of the stream", id="trainer-zero3"),
-        pytest.param("trainer fsdp1 --device-assert", "samples 18, 19, 22, 23", id="trainer-fsdp1"),
-        pytest.param("lightning zero3 --stream", "batch 6 of the stream", id="lightning-zero3"),
-        pytest.param("lightning fsdp1", "samples 10, 11", id="lightning-fsdp1"),
+        pytest.param("trainer zero3 --stream", "raised on batches 10, 12 of the stream", id="trainer-zero3"),
+        pytest.param(
+            "trainer fsdp1 --device-assert", "had a device error on samples 18, 19, 22, 23", id="trainer-fsdp1"
+        ),
+        pytest.param("lightning zero3 --stream", "raised on batch 6 of the stream", id="lightning-zero3"),
+        pytest.param("lightning fsdp1", "raised on samples 10, 11", id="lightning-fsdp1"),
     ],
 )
-def test_a_sharded_job_skips_the_step_of_a_bad_token(null_gpu_job, arguments, data):
+def test_a_sharded_job_skips_the_step_of_a_bad_token(null_gpu_job, arguments, cause):
     job = null_gpu_job(f"{SCRIPT} {arguments}", compute=True)
     spoil(job, 23)
     assert job.run(timeout=400) == 0, job.story()
     assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == (["s000003"], 3)
-    assert f"step 3, in which rank 1 raised on {data}" in job.output()
+    assert f"step 3, in which rank 1 {cause}" in job.output()
     check_training(job, skipped={3})
 
 
