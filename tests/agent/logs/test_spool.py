@@ -340,7 +340,7 @@ def heard(made: ConvertedBlock) -> list[tuple[float, str, str]]:
 
 
 class OneByOne(LineSplitter):
-    def _take_whole(self, *_: Any) -> bool:
+    def _try_bulk(self, *_: Any) -> bool:
         return False
 
 
