@@ -265,10 +265,12 @@ def hold_handler(rank: RankContext) -> None:
     """
     if rank.heartbeat is None:
         return
-    for number in (signal.SIGTERM, *rank.part(_Warnings).numbers):
+    for number in (signal.SIGTERM, *WARNINGS):
         # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
         current = _signal.getsignal(number)
         if not callable(current) or _is_ours(current):
+            continue
+        if number != signal.SIGTERM and number not in rank.part(_Warnings).numbers:  # it is no task of srun
             continue
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
