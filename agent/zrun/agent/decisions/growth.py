@@ -242,7 +242,7 @@ def _spans_steps(track: Track, trend: Trend) -> bool:
 
 
 def _was_as_high_before(track: Track, trend: Trend) -> bool:
-    """Whether the use was about as high before this trend, as when loader workers fill up anew in each epoch."""
+    """Whether the use was about as high before this trend, as when loader workers fill up again in each epoch."""
     earlier = max(track.used[: trend.first], default=0)
     return earlier >= track.used[trend.last] - trend.taken / 5
 

@@ -163,7 +163,7 @@ class LoopComponents(TrainState):
         "storage TENSOR" for that tensor's memory.
         """
         objects: dict[str, Any] = {}
-        # TrainState's `_named` indexes each model's modules and tensors anew, and returns those indexes.
+        # TrainState's `_named` indexes each model's modules and tensors again, and returns those indexes.
         for component, index in self._named().items():
             for name, module in (index.modules | index.wrappers).items():
                 objects[f"module {component}/{name}"] = module
@@ -196,13 +196,13 @@ class LoopComponents(TrainState):
 
     def remember(self) -> Loaded:
         """Return what `undo_prologue` needs. Call it after a restore, and before the prologue."""
-        # Called for its effect: it reshards the models, and indexes their tensors anew.
+        # Called for its effect: it reshards the models, and indexes their tensors again.
         self._named()
         return Loaded(self._checksums(), {name: buffer.detach().clone() for name, buffer in self._buffers().items()})
 
     def undo_prologue(self, loaded: Loaded) -> None:
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
-        # The prologue may have unsharded or replaced tensors, so index them anew.
+        # The prologue may have unsharded or replaced tensors, so index them again.
         self._named()
         now = self._checksums()
         buffers = self._buffers()

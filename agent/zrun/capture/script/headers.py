@@ -156,7 +156,7 @@ def find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.Fu
 
 
 def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
-    """Return the nodes of a function whose values a resume would compute anew.
+    """Return the nodes of a function whose values a resume would compute again.
 
     A generator's variables are restored, but not the iterators of its own loops.
     """

@@ -1,4 +1,4 @@
-"""Makes a saved value anew, or changes a live one in place, for restoring.py. It calls no constructor of the script.
+"""Recreates a saved value, or changes a live one in place, for restoring.py. It calls no constructor of the script.
 
 A *node* is the dict that describes one saved value, and a View describes a live value in the same terms. `shape` is
 what cannot be changed in place, and `content` is what can:
