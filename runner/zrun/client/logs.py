@@ -6,7 +6,8 @@ which remembers its position in each log file, and remotely with a cursor from t
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from zrun.client.lookup import Target
 from zrun.core import stdio
@@ -148,16 +149,20 @@ def _from_coordinator(
     }
     only_attempt = _number(attempt)
     with target.client(timeout_s=30.0) as client:
-        answer = client.read(
+        request = partial(
+            client.read,
             target.job,
             "logs",
             **filters,
-            attempt=None if attempt == "all" else attempt,
             tail=min(tail or MAX_REMOTE_LINES, MAX_REMOTE_LINES),
             first_error="true" if first_error else None,
-            follow="true" if follow else None,
         )
-        yield from answer["lines"]
+        answer = request(attempt=only_attempt, follow="true" if follow else None)
+        if attempt == "all":
+            yield from _with_earlier_attempts(answer, request, tail, first_error=first_error)
+        else:
+            yield from answer["lines"]
+
         cursor = answer.get("cursor")
         if not follow or cursor is None:
             return
@@ -173,3 +178,23 @@ def _from_coordinator(
             return [line for line in lines if only_attempt is None or line.get("attempt", only_attempt) == only_attempt]
 
         yield from _follow(target, new, _REMOTE_POLL_S, only_attempt)
+
+
+def _with_earlier_attempts(
+    latest_answer: dict[str, Any], request: Callable[..., Any], tail: int, *, first_error: bool
+) -> list[Line]:
+    """Return the lines of all attempts. A coordinator answers for one attempt at a time."""
+    lines: list[Line] = latest_answer["lines"]
+    for attempt in reversed(range(1, latest_answer["attempt"])):
+        try:
+            earlier_lines: list[Line] = request(attempt=attempt)["lines"]
+        except NotFoundError:
+            continue  # this attempt has left no logs
+
+        if first_error:
+            lines = earlier_lines or lines
+        else:
+            lines = earlier_lines + lines
+            if tail and len(lines) >= tail:
+                return lines[-tail:]
+    return lines

@@ -6,8 +6,10 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
@@ -351,3 +353,20 @@ def test_the_first_error_of_a_killed_rank_is_its_end_and_not_a_peers_error(make_
 def test_a_traceback_has_one_rank_prefix(make_run, write_log, capsys):
     write_log(make_run("gpt2-0000aa"), 1, 1, ["[rank1]:   File 'train.py'", "[rank0]: said by another"])
     assert messages(capsys) == ["[rank 1]   File 'train.py'", "[rank 1] [rank0]: said by another"]
+
+
+@pytest.mark.parametrize("options", [[], ["--tail", "3"], ["--tail", "1"], ["--tail", "0"], ["--first-error"]])
+def test_all_attempts_are_the_same_on_another_machine(make_run, write_log, capsys, monkeypatch, options):
+    folder = make_run("gpt2-0000aa", state="FAILED")
+    write_log(folder, 1, 0, ["first"])
+    for attempt in (2, 4):
+        write_log(folder, attempt, 0, [f"error of {attempt}", "end"], level="error")
+    local_lines = messages(capsys, "--attempt", "all", *options)
+
+    def read(job, route, *, tail, attempt, first_error, **_):
+        query = coordinator_logs.LogQuery(tail, attempt, first_error == "true")
+        return coordinator_logs.query_logs(folder, query, merge.Filter(), set())
+
+    monkeypatch.setattr(lookup.Target, "client", lambda _self, **_: nullcontext(SimpleNamespace(read=read)))
+    monkeypatch.setattr("zrun.cli.commands.job_command.find", lambda *_: lookup.Target("gpt2-0000aa", "gpt2", None))
+    assert messages(capsys, "--attempt", "all", *options) == local_lines != []
