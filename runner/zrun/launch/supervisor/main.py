@@ -219,7 +219,9 @@ class Supervisor(Supervision[Child]):
                 return True
             if now >= deadline:
                 return False
-            select.select([self._woken], [], [], 0.05)
+            ready, _, _ = select.select([self._woken], [], [], 0.05)
+            if ready:
+                os.read(self._woken, 4096)  # or each later wait would return at once
 
 
 def log(text: str) -> None:
