@@ -11,3 +11,6 @@ def test_a_recovering_job_shows_the_stacks_of_its_incident(make_run, coordinator
     out, err = capsys.readouterr()
     assert out == "rank 1:\n    sleep\n\n"
     assert "incident 1" in err
+
+    assert main(["stacks", "--rank", "7"]) == 1
+    assert "there is no stack trace of rank 7" in capsys.readouterr().err

@@ -16,6 +16,7 @@ from tests.core import written
 from zrun.cli.main import main
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import read_lock
+from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 Captured = pytest.CaptureFixture[str]
@@ -184,3 +185,24 @@ def test_ls_names_the_scripts_own_newest_checkpoint(make_run, tmp_path, capsys):
     for where, named in (("gpt2", True), (str(folder.root.parent), False)):
         assert main(["ckpt", "ls", where]) == 0
         assert (f"own newest checkpoint is of step 100: {tmp_path}" in capsys.readouterr().err) == named
+
+
+def test_ls_survives_a_save_that_begins_while_it_lists(run, capsys, monkeypatch):
+    list_leftovers = pruning.leftovers
+
+    def list_and_begin_save(*arguments):
+        leftovers = list_leftovers(*arguments)
+        (run.checkpoints / "step-000050.attempt-1.tmp").mkdir()
+        return leftovers
+
+    monkeypatch.setattr(pruning, "leftovers", list_and_begin_save)
+    assert [row["step"] for row in told(capsys, "ls")] == [40, 30, 20, 10]
+
+
+def test_prune_gives_the_error_as_the_reason_why_a_checkpoint_has_stayed(run, capsys, monkeypatch):
+    def refuse(*_):
+        raise PermissionError("read-only")
+
+    monkeypatch.setattr(pruning, "delete", refuse)
+    reasons = {row["step"]: row["reason"] for row in told(capsys, "prune", code=1)["rows"]}
+    assert reasons[10] == reasons[30] == "could not be deleted: read-only"

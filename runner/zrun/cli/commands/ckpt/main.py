@@ -229,7 +229,9 @@ def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     leftovers = {leftover.path: leftover for leftover in pruning.leftovers(directory, now)}
     rows = []
     for path, step, attempt in reversed(pruning.unfinished(directory)):
-        leftover = leftovers[path]
+        leftover = leftovers.get(path)
+        if leftover is None:
+            continue  # a running job has begun this save between the two scans
         reason = f"{leftover.what}; last written {console.format_duration(leftover.age_s)} ago"
         rows.append(
             {

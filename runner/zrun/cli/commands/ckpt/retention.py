@@ -110,11 +110,11 @@ def prune(
     deleted_paths = {decision.found.path for decision in decisions if not decision.keep} | {
         leftover.path for leftover in old_leftovers
     }
-    errors: list[str] = []
+    errors: dict[StoragePath, str] = {}
     if not dry_run:
         deleted_paths, errors = _delete(directory, decisions, old_leftovers)
 
-    rows = [_checkpoint_row(decision, deleted_paths) for decision in decisions]
+    rows = [_checkpoint_row(decision, deleted_paths, errors) for decision in decisions]
     rows += [
         _leftover_row(leftover, deleted_paths, "" if leftover.age_s >= age_s else f", younger than {older_than}")
         for leftover in leftovers
@@ -123,8 +123,8 @@ def prune(
         console.put_json({"directory": str(directory), "dry_run": dry_run, "rows": rows})
     else:
         _show(directory, rows, dry_run=dry_run)
-    for text in errors:
-        console.say(f"zrun: {text}", "red")
+    for path, text in errors.items():
+        console.say(f"zrun: {path} {text}", "red")
     return Exit.OWN_FAILURE if errors else Exit.DONE
 
 
@@ -148,10 +148,10 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
 
 def _delete(
     directory: StoragePath, decisions: list[RetentionDecision], old_leftovers: list[Leftover]
-) -> tuple[set[StoragePath], list[str]]:
+) -> tuple[set[StoragePath], dict[StoragePath, str]]:
     """Return the deleted paths and the error messages. A failure does not stop the other deletions."""
     deleted_paths: set[StoragePath] = set()
-    errors: list[str] = []
+    errors: dict[StoragePath, str] = {}
     # Each entry has a path, its size, and a function that deletes it and returns whether it has.
     deletions: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
         (decision.found.path, _bytes(decision), partial(pruning.delete, directory, [decision]))
@@ -169,7 +169,7 @@ def _delete(
                     deleted_paths.add(path)
                     advance(size)
             except OSError as error:
-                errors.append(f"{path} could not be deleted: {error.strerror or error}")
+                errors[path] = f"could not be deleted: {error.strerror or error}"
     return deleted_paths, errors
 
 
@@ -177,10 +177,12 @@ def _bytes(decision: RetentionDecision) -> int:
     return decision.found.manifest.bytes if decision.found.manifest else 0
 
 
-def _checkpoint_row(decision: RetentionDecision, deleted_paths: set[StoragePath]) -> dict[str, Any]:
+def _checkpoint_row(
+    decision: RetentionDecision, deleted_paths: set[StoragePath], errors: dict[StoragePath, str]
+) -> dict[str, Any]:
     reason = decision.reason
     if not decision.keep and decision.found.path not in deleted_paths:
-        reason = "being read"
+        reason = errors.get(decision.found.path, "being read")
     return {
         "step": decision.found.step,
         "path": str(decision.found.path),

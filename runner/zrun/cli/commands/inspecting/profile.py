@@ -63,7 +63,8 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
         try:
             profile = msgspec.convert(client.read(target.job, "profile", name=profile.name), Profile)
         except UnreachableError as error:
-            raise UnreachableError(f"{target.job} ended before the profile did", "see `zrun status`") from error
+            problem = f"the coordinator of {target.job} stopped answering before the profile was complete"
+            raise UnreachableError(problem, "the job may have ended; see `zrun status`") from error
 
         if profile.state != previous_state:
             state_began_at = time.monotonic()

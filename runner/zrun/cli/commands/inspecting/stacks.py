@@ -43,6 +43,8 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     groups = filter_ranks(all_groups, chosen_ranks)
     if as_json:
         console.put_json(groups)
+    elif all_groups and not groups:
+        raise ZrunError(f"there is no stack trace of rank {rank}", "omit --rank to see the ranks that have answered")
     elif not groups:
         raise ZrunError(
             f"no rank of {target.job} returned a stack trace within {_TIMEOUT_S:.0f} s", "see `zrun status`"
