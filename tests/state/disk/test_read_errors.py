@@ -16,7 +16,7 @@ from zrun.core.storage.local import LocalDisk, LocalFile
 from zrun.formats.checkpoint.manifest import newest_complete, scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.train_state import TrainState
-from zrun.state.disk import restore
+from zrun.state.disk import candidates, restore
 from zrun.watch.errors.outages import find_outage_of
 
 
@@ -144,5 +144,5 @@ def test_a_missing_file_selects_an_older_checkpoint_only_if_it_stays_missing(fol
     file = folder.path / "step-000200" / name
     hidden = file.rename(folder.path / "hidden")
     assert folder.restore(Job()).progress.step == 100
-    monkeypatch.setattr(restore, "time", SimpleNamespace(sleep=lambda _: hidden.rename(file)))
+    monkeypatch.setattr(candidates, "time", SimpleNamespace(sleep=lambda _: hidden.rename(file)))
     assert folder.restore(Job()).progress.step == 200

@@ -9,7 +9,7 @@ from torch import nn
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import capture
-from zrun.state.disk.restore import read_progress
+from zrun.state.disk.after_load import read_progress
 from zrun.state.snapshot import index
 from zrun.state.snapshot.merge import SnapshotReader
 from zrun.state.snapshot.save import Snapshots

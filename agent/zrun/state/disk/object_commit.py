@@ -10,6 +10,7 @@ overwriting committed shards is not atomic.
 """
 
 from collections.abc import Callable
+from itertools import count
 
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.object_store import ObjectStore
@@ -37,7 +38,10 @@ def begin(directory: StoragePath, step: int, attempt: int, warn: Callable[[str],
             else:
                 warn(f"{name} was left unfinished by an interrupted save; removed")
                 store.remove_all(directory / name)
-    names = [base, *(f"{base}.{number}" for number in range(2, len(taken) + 3))]
+
+    if base not in taken:
+        return directory / base
+    names = (f"{base}.{number}" for number in count(2))
     return directory / next(name for name in names if name not in taken)
 
 
@@ -48,7 +52,7 @@ def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]
     reached("manifest")
     if not has_manifest(prefix):  # otherwise another node has committed the same files
         store.write(prefix / MANIFEST, manifest.to_json().encode())
-    reached("rename")
+    reached("rename")  # named after the step that follows the manifest on an ordinary disk
     try:
         for name in store.folders(directory):
             step, attempt = parse_prefix(name) or (-1, 0)

@@ -11,13 +11,13 @@ id*, is stored. `reached` marks a point at which a test of the recovery may kill
 import platform
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import astuple, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError, message_of
+from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
@@ -31,7 +31,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
-from zrun.state.disk.write_errors import DiskFullError, explain_error
+from zrun.state.disk.write_outcome import Outcome, outcome_of, raise_failures
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import ShardMetadata, describe_shard
 from zrun.state.tensors.safetensors_file import Span, write
@@ -120,9 +120,6 @@ class DiskSaver:
             if copy is not None:
                 self._buffers.release()
                 tensors = copy.tensors
-                digests = copy.digests
-                # This is called later, when the loop below has filled `keys`.
-                staged.digests = lambda: {keys[index]: digest for index, digest in digests().items() if index in keys}
             elif fits:
                 tensors = self._buffers.copy(shards)
             else:
@@ -137,6 +134,8 @@ class DiskSaver:
                 # A further shard of the same tensor needs a key of its own in the file.
                 keys[index] = shard.key if shard.name in staged.shards else shard.name
                 staged.shards[keys[index]] = shard
+            if copy is not None:
+                staged.digests = partial(_digests_by_key, copy.digests, keys)
         except CheckpointError as error:
             staged.problem = str(error)  # reported to the other ranks in the background
         reached("copy")
@@ -154,19 +153,19 @@ class DiskSaver:
         """
         self.doing = "is waiting for the other ranks"
         failed = self.back.problems(staged.problem)
-        _raise_if({rank: [None, CheckpointError.code, text, ""] for rank, text in failed.items()})
+        raise_failures({rank: Outcome(None, CheckpointError.code, text) for rank, text in failed.items()})
 
-        # These exchanges go to rank 0. `values` and `catalog` are functions, which it calls to merge what it got.
+        # Only rank 0 receives these.
         parts = Parts(self.back)
         progress = staged.progress
-        values = collect_values(parts, [staged.values], progress.strategy)
-        catalog = collect_catalog(parts, [staged.listed])
+        merge_values = collect_values(parts, [staged.values], progress.strategy)
+        merge_catalog = collect_catalog(parts, [staged.listed])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
         omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted)])))
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
-        def publish() -> list[Any]:
-            """Runs on rank 0, once `written` has been set below."""
+        def publish(written: list[Any]) -> list[Any]:
+            """On rank 0, commit the files that the ranks have `written`. Return the path and the size."""
             files = [ShardFile(*fields) for fields in written if fields]
             manifest = Manifest(
                 job=stamp.job,
@@ -179,10 +178,10 @@ class DiskSaver:
                 saved_at=current_timestamp(),
                 files=files,
                 tensors={},
-                catalog=catalog(),
+                catalog=merge_catalog(),
                 format=OMITTING_FORMAT if omitted_bytes else FORMAT,
                 omitted=Omitted(omitted_bytes, staged.model_files) if omitted_bytes else None,
-                values=values(),
+                values=merge_values(),
                 cursor=progress.cursor,
                 fingerprint=stamp.fingerprint,
                 finite_loss=stamp.finite_loss,
@@ -195,8 +194,7 @@ class DiskSaver:
             self.doing = "is being written"
             written = self._write(unfinished, staged)
             self.doing = "is being committed"
-
-            final, size = self._run_on_rank_zero(publish)
+            final, size = self._run_on_rank_zero(partial(publish, written))
         except CheckpointError:
             self._drop(unfinished)
             raise
@@ -204,11 +202,11 @@ class DiskSaver:
 
     def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Run `act` on rank 0 and broadcast its result or its error."""
-        answer = self.back.broadcast_from_rank_zero(_outcome(act, self.directory) if self.back.rank == 0 else None)
-        returned, error_code, _, _ = answer
-        if error_code:
-            _raise_if({0: answer})
-        return returned
+        own_outcome = outcome_of(act, self.directory) if self.back.rank == 0 else None
+        outcome = Outcome(*self.back.broadcast_from_rank_zero(own_outcome))
+        if outcome.error_code:
+            raise_failures({0: outcome})
+        return outcome.returned
 
     def _begin(self, step: int, needed: int, claim: FencingToken) -> StoragePath:
         if fencing.renew(self.directory, claim):
@@ -217,28 +215,26 @@ class DiskSaver:
 
     def _write(self, unfinished: StoragePath, staged: StagedState) -> list[Any]:
         """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
-
-        def act() -> Any:
-            # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
-            if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
-                unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
-            file_fields = None
-            if staged.shards or staged.omitted:
-                file_fields = get_storage(unfinished).retry(
-                    lambda: astuple(_write_shard(unfinished, self.back.rank, staged))
-                )
-            if staged.problem is not None:  # set while live tensors were being written
-                raise CheckpointError(staged.problem)
-            return file_fields
-
-        outcome = _outcome(act, unfinished)
+        outcome = outcome_of(partial(self._write_own_file, unfinished, staged), unfinished)
         reached("part")
-        # An outcome is [result, error code, message, hint], and its code is empty after a success.
-        failures = self.back.gather(outcome if outcome[1] else None)
-        _raise_if({rank: failure for rank, failure in enumerate(failures) if failure})
+        failures = self.back.gather(outcome if outcome.error_code else None)
+        raise_failures({rank: Outcome(*failure) for rank, failure in enumerate(failures) if failure})
         if self.collect is not None:
             self._run_on_rank_zero(self.collect(self.back, unfinished))
-        return self.back.gather_on_rank_zero(outcome[0])
+        return self.back.gather_on_rank_zero(outcome.returned)
+
+    def _write_own_file(self, unfinished: StoragePath, staged: StagedState) -> Any:
+        # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
+        if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
+            unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
+        file_fields = None
+        if staged.shards or staged.omitted:
+            file_fields = get_storage(unfinished).retry(
+                lambda: astuple(_write_shard(unfinished, self.back.rank, staged))
+            )
+        if staged.problem is not None:  # set while live tensors were being written
+            raise CheckpointError(staged.problem)
+        return file_fields
 
     def _drop(self, unfinished: StoragePath) -> None:
         """Delete a failed save directly, because a full disk may have no space for the trash directory."""
@@ -249,6 +245,10 @@ class DiskSaver:
                     store.remove_all(unfinished)
             except OSError as error:
                 self._warn(f"{unfinished} could not be removed: {error}")
+
+
+def _digests_by_key(await_digests: Callable[[], Mapping[int, str]], keys: Mapping[int, str]) -> dict[str, str]:
+    return {keys[index]: digest for index, digest in await_digests().items() if index in keys}
 
 
 def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFile:
@@ -265,27 +265,3 @@ def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFi
     metadata = {"format": "pt", "step": str(staged.progress.step)}
     file = write(path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.digests(), index)
     return ShardFile(path.name, file.bytes, file.digest, rank, file.spans[INDEX].start, file.spans[INDEX].digest)
-
-
-def _outcome(act: Callable[[], Any], path: StoragePath) -> list[Any]:
-    """Run `act` and return [result, error code, message, hint], which can be sent to other ranks."""
-    try:
-        return [act(), "", "", ""]
-    except OSError as error:
-        failure = explain_error(error, path)
-        return ["", failure.code, str(failure), failure.hint]
-    except CheckpointError as error:
-        return ["", error.code, str(error), error.hint]
-    except Exception as error:  # the other ranks are waiting
-        return ["", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}", ""]
-
-
-def _raise_if(failed: dict[int, list[Any]]) -> None:
-    """Raise one error for the ranks that have `failed`, if any. Each has a list as `_outcome` returns it."""
-    if not failed:
-        return
-    kind = DiskFullError if any(outcome[1] == ErrorCode.DISK_FULL for outcome in failed.values()) else CheckpointError
-    # List ranks with a full disk first: the other failures may be secondary.
-    order = sorted(failed, key=lambda rank: (failed[rank][1] != ErrorCode.DISK_FULL, rank))
-    _, code, _, hint = failed[order[0]]
-    raise kind("; ".join(f"rank {rank}: {failed[rank][2]}" for rank in order), hint, code=code, failed_ranks=failed)

@@ -1,0 +1,112 @@
+"""The last steps of a restore, from a checkpoint or a snapshot alike, once the ranks have loaded its tensors."""
+
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.strings.formatting import format_list
+from zrun.formats.checkpoint.manifest import (
+    Manifest,
+    without_rank,
+)
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError
+from zrun.state.tensors.values import decode
+from zrun.watch.rank.consensus import Consensus
+
+_FROZEN: Final = "frozen"
+"""The `--allow-changed` key for frozen tensors that a checkpoint omits."""
+
+_OWN_NAMES: Final = {
+    "progress": "run.state",
+    "data/sampler": "the state of the sampler",
+    "extra:trainer-loop": "the loss since the last log line",
+    "extra:fit-loop": "the logged metrics",
+    "extra:trainer-attributes": "attributes of the trainer, its model or its callbacks",
+    "extra:fit-tensors": "attributes of the module or its callbacks",
+}
+"""How a warning words the keys of zrun's own parts of the state."""
+_UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/", "extra:trainer-data", "extra:fit-data", "extra:fit-hooks")
+"""Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
+
+
+class Incomplete(NamedTuple):
+    """A checkpoint or snapshot that omits frozen tensors. `name` and `sources` are for messages."""
+
+    name: str
+    manifest: Manifest
+    sources: str
+
+
+def check_frozen(
+    consensus: Consensus, allowed: Collection[str], warn: Callable[[str], None], saved: Incomplete, lacking: list[str]
+) -> None:
+    """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
+
+    A save may hold only the checksums of frozen weights. `lacking` names those that this rank could find nowhere.
+
+    An older state would be no better, and training on from it would make this one invalid.
+    """
+    seen = consensus.distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
+    names = next((names for names, _ in seen if names), None)
+    if names is None:
+        return
+
+    mismatch = "differ from the saved ones"
+    if saved.manifest.world_size != consensus.world_size:
+        mismatch += f", or are not sharded as by the {saved.manifest.world_size} ranks that saved"
+    text = f"the frozen weights that the script has built {mismatch} ({names})"
+    if _FROZEN in allowed:
+        warn(f"{saved.name.rpartition('/')[2]}: {text} (allowed)")
+        return
+    raise FrozenMissingError(
+        f"{saved.name} does not fit this job: {text}. It has only their checksums, and {saved.sources}",
+        hint="give the script the same base model and seed as before, "
+        f"or keep the new weights with --allow-changed {_FROZEN}",
+        code=ErrorCode.CHECKPOINT_MISMATCH,
+        changed_keys=[_FROZEN],
+    )
+
+
+def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Callable[[str], None]) -> Progress:
+    """Call once all ranks have loaded. Warns if a new world size replaces per-rank values by rank 0's."""
+    for warning in train_state.resume(source):
+        warn(warning)
+    if not source.same_world and (own := _per_rank_names(source.manifest)):
+        listed = format_list(own, 8)
+        warn(f"saved by {source.manifest.world_size} ranks with different values; rank 0's are used: {listed}")
+    return read_progress(source.manifest, source)
+
+
+def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
+    """Return the training progress stored in a checkpoint."""
+    saved = decode(source.values["progress"], source.whole)
+    return Progress(
+        step=manifest.step,
+        cursor=manifest.cursor,
+        batch=manifest.batch,
+        run_state=saved["run_state"],
+        quarantined=saved["quarantined"],
+        strategy=manifest.strategy,
+    )
+
+
+def _per_rank_names(manifest: Manifest) -> list[str]:
+    """Return the names of the values and tensors that differed between ranks."""
+    values = {key for rank in manifest.values.get(RANKS, {}).values() for key in rank}
+    tensors = {whole for name in manifest.tensors if (whole := without_rank(name)) != name}
+
+    unreported = [*_UNREPORTED_PREFIXES]
+    if "training" in manifest.fingerprint:  # a framework's position has each rank's own clock
+        unreported.append("progress")
+    if "dataloader" in manifest.cursor:  # its feeder reports what the data loses
+        unreported.append("data/sampler")
+    return sorted({_name_for_user(key) for key in values | tensors if not key.startswith(tuple(unreported))})
+
+
+def _name_for_user(key: str) -> str:
+    for part, name in _OWN_NAMES.items():
+        if key == part or key.startswith(f"{part}/"):
+            return name
+    return key.removeprefix("extra:")

@@ -1,0 +1,105 @@
+"""Lists the checkpoints from which a job could resume, in the order in which to try them. Runs on rank 0.
+
+First come those in the job's own `directory`, newest first, and then those in `start_from`, its `checkpoint.resume`.
+"""
+
+import errno
+import time
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+from zrun.core.storage import reads
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint.manifest import (
+    MANIFEST,
+    scan,
+)
+from zrun.state.disk import read_errors
+from zrun.state.disk.fencing import list_archives
+
+
+class CheckpointFolder(NamedTuple):
+    """One checkpoint folder, as rank 0 saw it; `reason` says why it cannot be used, if so."""
+
+    path: str
+    state: str
+    """Only "complete" can be loaded. "overtaken" means that a later attempt has resumed from an earlier step."""
+    reason: str
+    job: str | None
+    transient_errno: int = 0
+    """The number of an error that rank 0 got and that may pass, or 0."""
+
+    @property
+    def place(self) -> StoragePath:
+        return parse_location(self.path)
+
+
+def find_candidates(
+    directory: StoragePath, start_from: StoragePath | None, job: str, *, others: bool
+) -> list[CheckpointFolder]:
+    """List the candidates in both locations, once more if a file is unreadable or missing. Raises OSError.
+
+    With `others`, only this job's checkpoints are taken from `directory`.
+    """
+
+    def look() -> list[CheckpointFolder]:
+        candidates = _scan_candidates(directory, job if others else None)
+        if start_from is not None:
+            for place in _resolve_locations(start_from, directory, job):
+                candidates += _scan_candidates(place)
+        return candidates
+
+    candidates = look()
+    newer_than_complete = takewhile(lambda candidate: candidate.state != "complete", candidates)
+    if any(candidate.transient_errno for candidate in newer_than_complete):
+        time.sleep(reads.PAUSE_S)
+        candidates = look()
+    return candidates
+
+
+def _resolve_locations(start_from: StoragePath, directory: StoragePath, job: str) -> list[StoragePath]:
+    """Return the possible locations of the checkpoint that the job starts from.
+
+    If it was in the job's own directory, an attempt that ended before its first save has archived it.
+    """
+    if _same(start_from, directory):
+        return [*list_archives(directory, job), start_from]
+    if _same(start_from.parent, directory):
+        return [*(place / start_from.name for place in list_archives(directory, job)), start_from]
+    return [start_from]
+
+
+def _same(first: StoragePath, second: StoragePath) -> bool:
+    if isinstance(first, Path) and isinstance(second, Path):
+        return first.resolve() == second.resolve()
+    return first == second
+
+
+def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[CheckpointFolder]:
+    """The checkpoints in a folder, or the folder itself if it is one; with `only_job`, that job's only."""
+    if get_storage(folder).exists(folder / MANIFEST):
+        checkpoints = [
+            checkpoint for checkpoint in scan(folder.parent, tensors=False) if checkpoint.path.name == folder.name
+        ]
+        if not checkpoints:
+            return [CheckpointFolder(str(folder), "complete", "", None)]
+    else:
+        checkpoints = scan(folder, tensors=False)
+
+    candidates = []
+    for checkpoint in checkpoints:
+        job = checkpoint.manifest.job if checkpoint.manifest else None
+        if only_job is not None and job != only_job:
+            continue
+
+        transient_errno = 0
+        if checkpoint.trouble:
+            transient_errno = read_errors.transient_errno(checkpoint.trouble)
+        elif checkpoint.missing:
+            transient_errno = errno.ENOENT
+        candidates.append(
+            CheckpointFolder(str(checkpoint.path), checkpoint.state, checkpoint.reason, job, transient_errno)
+        )
+    return candidates

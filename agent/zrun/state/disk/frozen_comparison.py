@@ -1,0 +1,100 @@
+"""Finds out which frozen shards a resume could read back from the files that `from_pretrained` has loaded.
+
+A save need not hold those. Reading a whole base model takes long, so at first only each shard's *head*, its first few
+elements, is compared. A background thread compares the rest.
+"""
+
+import threading
+from collections.abc import Callable, Collection
+
+from zrun.state.components.base_models import find_model_files, is_quantized
+from zrun.state.components.train_state import TrainState
+from zrun.state.disk.background import BackgroundTask
+from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, stamp_files
+from zrun.watch.objects.shards import Shard
+
+
+class FileComparison:
+    """Sorts the keys of some shards into three sets. The thread moves them from `uncompared` to one of the others.
+
+    Weights that `from_pretrained` has quantized cannot be compared. They count as found, and are in none of the sets.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self.shards: dict[str, FrozenShard] = {}
+        """The checksum and the shape of each shard, by its key."""
+        self.uncompared: set[str] = set()
+        """The head is in the files, and the rest is unknown."""
+        self.read_back: set[str] = set()
+        """The whole shard is in the files."""
+        self.not_in_files: set[str] = set()
+
+        self.files = ModelFiles(())
+        self.stamps: dict[str, list[int]] = {}
+        """The size and modification time of each file, before the comparison."""
+        self.thread = BackgroundTask("zrun-base-model")
+        self._cancelled = threading.Event()
+        self._warn = warn
+
+    def start(self, train_state: TrainState, shards: dict[str, FrozenShard], as_set_up: Collection[Shard]) -> None:
+        """Begin to look for `shards`. Those `as_set_up` are as the script has built them, unchanged by any restore."""
+        self.shards = shards
+        self.not_in_files = set(shards)
+        try:
+            self._search_files(train_state, as_set_up)
+        except Exception as error:  # the other ranks are waiting
+            self._warn(
+                f"the base model's files could not be compared with its weights: {type(error).__name__}: {error}"
+            )
+            self.not_in_files = set(shards)
+
+    def _search_files(self, train_state: TrainState, as_set_up: Collection[Shard]) -> None:
+        """Find the shards that the base model's files may have, and start comparing them in the background."""
+        models = train_state.indexes()
+        self.files = ModelFiles(find_model_files(models.values()))
+        self.stamps = stamp_files(self.files.paths)
+
+        quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
+        parameters = train_state.parameters()
+        for shard in as_set_up:
+            component = shard.name.removeprefix("custom/").partition("/")[0]
+            if component in quantized and _is_packed(shard, parameters):
+                self.not_in_files.discard(shard.key)
+
+        same_head = {key for key in self.not_in_files if self.files.may_have(self.shards[key])}
+        self.not_in_files -= same_head
+        self.uncompared = same_head
+        largest_first = sorted(same_head, key=lambda key: -self.shards[key].bytes)  # embeddings are changed most often
+        if same_head:
+            self.thread.start(lambda: self._compare(largest_first))
+
+    def _compare(self, keys: list[str]) -> None:
+        """Compare whole shards, in the background. A script may have changed a part, such as the rows of new tokens."""
+        for key in keys:
+            if self._cancelled.is_set():
+                return
+            try:
+                is_equal = self.files.read(self.shards[key]) is not None
+            except (MemoryError, RuntimeError):
+                is_equal = False
+            if is_equal:
+                self.read_back.add(key)
+            else:
+                self.not_in_files.add(key)
+            self.uncompared.discard(key)
+
+    def ids_in_files(self) -> list[str]:
+        """Return the checksums of the shards that were found so far. Any thread may call it."""
+        unsure = set(self.uncompared)  # first, because the thread moves keys from here to `not_in_files`
+        unsure |= self.not_in_files
+        return [shard.content_id for key, shard in self.shards.items() if key not in unsure]
+
+    def cancel(self) -> None:
+        self._cancelled.set()
+
+
+def _is_packed(shard: Shard, parameters: Collection[str]) -> bool:
+    """Whether it is a quantized weight, or one of its scales. These have no equal in an unquantized file."""
+    is_inner = "/" in shard.name.rpartition(".")[2]
+    is_integer_weight = shard.name in parameters and not shard.local.is_floating_point()
+    return shard.name.startswith("custom/") or is_inner or is_integer_weight

@@ -1,0 +1,103 @@
+"""Chooses the frozen shards to write to the *store*, a folder beside the checkpoints that holds each only once.
+
+It takes those that the base model's files lack, such as a random head. A FileComparison finds them, in a thread that
+may still be adding to its `not_in_files`. A shard is stored under its *content id*, which is its checksum.
+"""
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.core.storage.factory import get_storage
+from zrun.state.components.train_state import TrainState
+from zrun.state.disk.frozen_comparison import FileComparison
+from zrun.state.disk.frozen_writer import FrozenWriter
+from zrun.state.tensors.frozen_sources import FrozenShard, StoredShards
+
+_ROOM_IN_STORES: Final = 3
+"""Nothing is stored unless the disk has this multiple free, so that the script's own saves still fit."""
+_LiveShards = list[tuple[FrozenShard, torch.Tensor]]
+"""The description of each shard, and the script's tensor."""
+
+
+class FrozenStorage:
+    """Gives the writer a batch of shards after each step, until all are stored. Without a `store`, it is idle."""
+
+    def __init__(self, train_state: TrainState, comparison: FileComparison, store: Path | None) -> None:
+        self.writer: FrozenWriter | None = None
+        """Writes in the background. Its `stored` has the finished shards, and `failed` the reason for giving up."""
+        self._train_state = train_state
+        self._comparison = comparison
+        self._store = store
+        self._changed: set[FrozenShard] = set()
+
+    def open(self, rank: int) -> None:
+        """Adopt what earlier attempts have stored."""
+        if self._store is None:
+            return
+        self.writer = FrozenWriter(self._store, rank)
+        earlier = StoredShards(self._store, rank)
+        for key in list(self._comparison.not_in_files):
+            if (path := earlier.locate(self._comparison.shards[key])) is not None:
+                self.writer.stored[self._comparison.shards[key].content_id] = path
+
+    def check_room(self, needed: int) -> bool:
+        """Return whether `needed` bytes may be stored, and fail the writer if not."""
+        if self.writer is None or self._store is None:
+            return False
+        if 0 <= get_storage(self._store).free_bytes(self._store) < _ROOM_IN_STORES * needed:
+            self.writer.failed = "the disk has too little room"
+        return not self.writer.failed
+
+    def unstored(self) -> set[str]:
+        """The keys of the shards that are not known to have changed, and neither in the files nor in the store."""
+        stored = self.writer.stored if self.writer is not None else {}
+        shards = {key: self._comparison.shards[key] for key in list(self._comparison.not_in_files)}
+        return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
+
+    def unstored_bytes(self) -> int:
+        return sum(self._comparison.shards[key].bytes for key in self.unstored())
+
+    def changed(self) -> set[str]:
+        """The keys of the shards that were modified before they could be stored."""
+        return {key for key, shard in self._comparison.shards.items() if shard in self._changed}
+
+    def store_next_batch(self) -> None:
+        """Start storing the next batch, if the previous one is written."""
+        writer = self.writer
+        if writer is None or not writer.is_idle or not (keys := self.unstored()):
+            return
+        try:
+            live = self._pair_with_tensors(keys)
+            # A shard that is no longer among the frozen ones counts as changed too.
+            self._changed |= {self._comparison.shards[key] for key in keys} - {shard for shard, _ in live}
+            self._changed.update(writer.write_batch(live))
+        except (CheckpointError, MemoryError, RuntimeError) as error:
+            writer.failed = f"{type(error).__name__}: {error}"
+
+    def store_rest(self) -> None:
+        """Start storing all that is left. Training must have stopped."""
+        if self.writer is None:
+            return
+        try:
+            candidates = self._pair_with_tensors(set(self._comparison.uncompared) | self.unstored())
+            self.writer.write_rest(lambda: self._unstored_among(candidates))
+        except (CheckpointError, RuntimeError) as error:
+            self.writer.failed = f"{type(error).__name__}: {error}"
+
+    def _unstored_among(self, candidates: _LiveShards) -> _LiveShards:
+        """On the writer's thread, wait for the comparison, which may still find some of the candidates."""
+        self._comparison.thread.wait()
+        wanted = {self._comparison.shards[key] for key in self.unstored()}
+        return [(shard, tensor) for shard, tensor in candidates if shard in wanted]
+
+    def _pair_with_tensors(self, keys: Collection[str]) -> _LiveShards:
+        """Return those of the shards that are still frozen."""
+        return [
+            (self._comparison.shards[shard.key], shard.local)
+            for shard in self._train_state.frozen_shards()
+            if shard.key in keys
+        ]

@@ -1,0 +1,46 @@
+"""Carries one rank's result or error in a save to the others, so that all go on or all raise the same error."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import CheckpointError, message_of
+from zrun.core.storage.path import StoragePath
+from zrun.state.disk.write_errors import DiskFullError, explain_error
+
+
+class Outcome(NamedTuple):
+    """What a function has returned or raised. Ranks exchange JSON, so they receive it as a list of these fields."""
+
+    returned: Any
+    error_code: str = ""
+    """Empty after a success."""
+    message: str = ""
+    hint: str = ""
+
+
+def outcome_of(act: Callable[[], Any], path: StoragePath) -> Outcome:
+    """Run `act`, which writes to `path`."""
+    try:
+        return Outcome(act())
+    except OSError as error:
+        failure = explain_error(error, path)
+        return Outcome("", failure.code, str(failure), failure.hint)
+    except CheckpointError as error:
+        return Outcome("", error.code, str(error), error.hint)
+    except Exception as error:  # the other ranks are waiting
+        return Outcome("", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}")
+
+
+def raise_failures(failures: Mapping[int, Outcome]) -> None:
+    """Raise one error for the failures of these ranks, if there are any."""
+    if not failures:
+        return
+
+    # List ranks with a full disk first: the other failures may be secondary.
+    with_full_disk = {rank for rank, failure in failures.items() if failure.error_code == ErrorCode.DISK_FULL}
+    ranks = sorted(with_full_disk) + sorted(failures.keys() - with_full_disk)
+    message = "; ".join(f"rank {rank}: {failures[rank].message}" for rank in ranks)
+    first = failures[ranks[0]]
+    kind = DiskFullError if with_full_disk else CheckpointError
+    raise kind(message, first.hint, code=first.error_code, failed_ranks=failures)
