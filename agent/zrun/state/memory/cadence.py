@@ -4,8 +4,8 @@ A snapshot is copied into a *slot* of host memory, which a thread first allocate
 digests are written. On several nodes, the agents then *mirror* it to another node. An *overlapped* snapshot is copied
 while the next step runs.
 
-For example, with steps of 1 s and snapshots of 0.1 s, the budget of 0.5 % allows one snapshot in 20 steps. The first
-few come sooner, and are paid from the opening balance.
+Snapshots are paid from an *account* of time, which earns 0.5 % of the training's. With steps of 1 s and snapshots of
+0.1 s, that allows one snapshot in 20 steps. The first few come sooner, and are paid from an opening balance.
 """
 
 import math
@@ -42,10 +42,8 @@ _PINNING_PAYS_S: Final = 240.0
 """A training with less time left has too few snapshots to come."""
 _BUSY_SHARE: Final = 0.5
 """The share of the time in which an overlapped snapshot may be under way."""
-_RECENT: Final = 3
-"""How many of the last costs are remembered."""
-_LONGEST: Final = 10_000
-"""The cap on an interval that grows, in steps."""
+_REMEMBERED_COSTS: Final = 3
+_MAX_INTERVAL_STEPS: Final = 10_000
 _MIRROR_S: Final = 5.0
 """The shortest interval on several nodes. An agent asks for more if its mirror needs it."""
 
@@ -102,8 +100,36 @@ class Measurements:
     slot: SlotState = SlotState.READY
 
 
+class _Account:
+    """The time that snapshots may still take: an opening balance and a share of the training, less what they have cost.
+
+    A *free* snapshot, such as the first, is not charged. Like any other, its cost is measured only at the next try.
+    """
+
+    def __init__(self) -> None:
+        self.knows_first_cost = False
+        self.awaits_free_cost = True
+        self._spent_before_free_s = 0.0
+        self._free_s = 0.0
+
+    def begin_free_snapshot(self, measured: Measurements) -> None:
+        self.awaits_free_cost = True
+        self._spent_before_free_s = measured.spent_s
+
+    def end_free_snapshot(self, measured: Measurements) -> None:
+        self._free_s = self._free_s + measured.spent_s - self._spent_before_free_s
+        self.awaits_free_cost = False
+        self.knows_first_cost = True
+
+    def time_until(self, balance_s: float, measured: Measurements) -> float:
+        """Return the training time until the account has this balance. It is negative if the account has more."""
+        charged_s = measured.spent_s - self._free_s if self.knows_first_cost else 0.0
+        earned_s = _OPENING_S + _BUDGET * measured.trained_s
+        return (balance_s + charged_s - earned_s) / _BUDGET
+
+
 class MemoryCadence:
-    """`auto` keeps an account. Training earns 0.5 % of its time, and every snapshot but the first is charged.
+    """Schedules one training's snapshots, at a fixed interval or automatically. Under `auto`:
 
     1. The first snapshot is taken as soon as a thread has allocated its slot.
     2. The second waits until its slot is pinned too. The first copy was cold and not pinned, and so says little about
@@ -111,14 +137,6 @@ class MemoryCadence:
     3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
 
     A checkpoint cannot wait for the pinning. Its slow copy is then treated as a first one.
-
-    The balance is `_OPENING_S + _BUDGET * trained_s - (spent_s - _uncharged_s)`. A snapshot's cost is learned only at
-    the next try, so the first one passes through these states:
-
-        stage                        _uncharged_from_s   _uncharged_s   _has_charged
-        its cost is not known yet    0                   None           False
-        `observe` has seen 0.3 s     None                0.3            False
-        the second is `taken`        None                0.3            True
 
     Each training has its own account. A script with many short ones would spend the opening balance again and again, so
     later ones begin without periodic snapshots.
@@ -134,10 +152,12 @@ class MemoryCadence:
         self._resumed = resumed
         self._nodes = nodes
 
-        self._costs: deque[float] = deque(maxlen=_RECENT)
-        # Two steps: that of the next periodic try, and the first at which a checkpoint may bring a snapshot forward.
-        self.next_at = self._earliest = max(1, resumed)
-        self._delay = 1
+        self._costs: deque[float] = deque(maxlen=_REMEMBERED_COSTS)
+        self.next_at = max(1, resumed)
+        """The step of the next periodic try."""
+        self._earliest = self.next_at
+        """The first step at which a checkpoint may bring a snapshot forward."""
+        self._retry_steps = 1
         """By how many steps the next postponement puts a snapshot off."""
         self._failures = 0
 
@@ -149,11 +169,8 @@ class MemoryCadence:
         self._gap_s = math.inf
         """The time between the two newest snapshots."""
 
-        self._uncharged_s: float | None = None
-        """The time spent on snapshots that are not charged, such as the first. None until the first is complete."""
-        self._uncharged_from_s: float | None = 0.0
-        """While the cost of an uncharged snapshot is awaited, the time that was spent before it. Otherwise None."""
-        self._has_charged = False
+        self._account = _Account()
+        self._has_taken_second = False
         """A snapshot after the first has been taken, so the measured cost predicts that of the next."""
         self._follows_costly_first = False
 
@@ -197,14 +214,13 @@ class MemoryCadence:
         """Note when the training began, and what its first snapshot cost. `allows` does this too."""
         if self._began_s is None and step > self._resumed:
             self._began_s = measured.trained_s
-        if self._uncharged_from_s is not None and measured.cost_s is not None:
-            self._uncharged_s = (self._uncharged_s or 0.0) + measured.spent_s - self._uncharged_from_s
-            self._uncharged_from_s = None
+        if self._account.awaits_free_cost and measured.cost_s is not None:
+            self._account.end_free_snapshot(measured)
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
         """Whether there was no snapshot yet, and the next step would end more than `limit_s` after the first."""
-        if self._uncharged_s is not None or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
+        if self._account.knows_first_cost or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
             return False
         return measured.trained_s + measured.step_s - self._began_s > limit_s
 
@@ -223,33 +239,35 @@ class MemoryCadence:
         """Return the training time until the account allows a snapshot."""
         if occasion is not Occasion.PERIODIC:
             # Such an occasion may overdraw the account by its value.
-            return self._time_until(-occasion.value, measured)
+            return self._account.time_until(-occasion.value, measured)
         if measured.earlier_s >= _OPENING_S and measured.trained_s < _LATER_WAIT_S:
             return _LATER_WAIT_S - measured.trained_s
         if self._follows_costly_first:
             return self._taken_s + _SECOND_WAIT_S - measured.trained_s
         # Until the usual cost is known, it is enough to be out of debt. Afterwards the balance must cover that cost.
-        if measured.cost_s is None or not self._has_charged:
-            return self._time_until(0.0, measured)
-        return self._time_until(min([*self._costs, measured.cost_s]), measured)
+        if measured.cost_s is None or not self._has_taken_second:
+            return self._account.time_until(0.0, measured)
+        return self._account.time_until(min([*self._costs, measured.cost_s]), measured)
 
     def postponed(self, step: int, measured: Measurements) -> None:
         """No snapshot was possible at `step`. Retry at growing intervals, because each try synchronizes the device."""
-        self.next_at = step + max(1, min(self._delay, int(_RETRY_S / measured.step_s)))
-        self._delay = min(2 * self._delay, _LONGEST)
+        self.next_at = step + max(1, min(self._retry_steps, int(_RETRY_S / measured.step_s)))
+        self._retry_steps = min(2 * self._retry_steps, _MAX_INTERVAL_STEPS)
 
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
-        self._delay = 1
+        self._retry_steps = 1
         if self._taken_step is not None:
             self._gap_s = measured.trained_s - self._taken_s
         self._taken_step = step
         self._taken_s = measured.trained_s
-        self._has_charged = self._uncharged_s is not None
-        if self._has_charged and measured.slot is SlotState.PINNING:
+        self._has_taken_second = self._account.knows_first_cost
+        if self._has_taken_second and measured.slot is SlotState.PINNING:
             # A copy into a slot that is not pinned yet is unusually slow, so it is not charged.
-            self._uncharged_from_s = measured.spent_s
+            self._account.begin_free_snapshot(measured)
+        self._schedule_next(step, measured)
 
+    def _schedule_next(self, step: int, measured: Measurements) -> None:
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             # The next multiple of the interval.
@@ -257,50 +275,52 @@ class MemoryCadence:
         if step == self._resumed:
             return  # no step has been timed yet
         if self._every == "auto":
-            self.next_at = step + self._interval(step, measured)
+            self.next_at = step + self._learn_interval(step, measured)
         elif self._every.endswith("s"):
             self.next_at = step + round(float(self._every[:-1]) / measured.step_s)
         if self._nodes > 1:
             self.next_at = max(self.next_at, step + math.ceil(_MIRROR_S / measured.step_s))
         self.next_at = max(self.next_at, self._earliest)
 
-    def _interval(self, step: int, measured: Measurements) -> int:
-        """Return the number of steps until the next snapshot under `auto`.
-
-        With steps of 1 s and snapshots of 0.1 s, the budget's interval is 20 steps. Early on, a quarter of the steps
-        done is shorter: 2 steps after step 8, and 10 after step 40. That applies as long as the balance pays for it.
-        """
-        steps_done = step - self._resumed
-        step_s = measured.step_s
+    def _learn_interval(self, step: int, measured: Measurements) -> int:
+        """Record how the previous snapshot went, and return the number of steps until the next under `auto`."""
         if measured.torn:
             self._costs.clear()
             return 1  # to learn what a blocking copy costs
         if measured.cost_s is None:
             self._failures += 1
-            return min(1 << (self._failures - 1), _LONGEST)  # retry at doubling intervals
+            return min(1 << (self._failures - 1), _MAX_INTERVAL_STEPS)  # retry at doubling intervals
         self._failures = 0
         if self._follows_costly_first:
             self._follows_costly_first = False
             return 1  # to learn what this one has cost
 
         self._costs.append(measured.cost_s)
+        return self._affordable_interval(step, measured)
+
+    def _affordable_interval(self, step: int, measured: Measurements) -> int:
+        """Return the interval, in steps, for snapshots of a known cost.
+
+        With steps of 1 s and snapshots of 0.1 s, the budget's interval is 20 steps. Early on, a quarter of the steps
+        done is shorter: 2 steps after step 8, and 10 after step 40. That applies as long as the balance pays for it.
+        """
+        steps_done = step - self._resumed
+        step_s = measured.step_s
         cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
+        budget_interval = cost_s / _BUDGET / step_s
         early_interval = max(steps_done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
         # At most doubling, so that a slow early snapshot is soon measured again.
-        steps = round(min(cost_s / _BUDGET / step_s, early_interval, steps_done, _LONGEST))
+        steps = round(min(budget_interval, early_interval, steps_done, _MAX_INTERVAL_STEPS))
+
         # An overlapped snapshot's cost is measured by comparing the two steps after it, so both must pass first.
         if measured.overlapped_s:
-            steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), steps_done))
+            overlap_interval = math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s)
+            steps = max(steps, 2, min(overlap_interval, steps_done))
+
         # The balance must cover two snapshots: the one just taken, which is not charged yet, and the next.
-        wait_s = self._time_until(2 * cost_s, measured)
+        wait_s = self._account.time_until(2 * cost_s, measured)
         return max(steps, self._steps_in(wait_s, step, measured))
 
     def _steps_in(self, seconds: float, step: int, measured: Measurements) -> int:
         """Convert a time to steps, but to no more than were done so far, because later steps may be longer."""
         return max(1, min(math.ceil(seconds / measured.step_s), step - self._resumed))
-
-    def _time_until(self, balance_s: float, measured: Measurements) -> float:
-        """Return the training time until the account has this balance. It is negative if the account has more."""
-        charged_s = 0.0 if self._uncharged_s is None else measured.spent_s - self._uncharged_s
-        earned_s = _OPENING_S + _BUDGET * measured.trained_s
-        return (balance_s + charged_s - earned_s) / _BUDGET

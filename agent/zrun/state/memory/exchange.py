@@ -31,6 +31,31 @@ class Readiness(NamedTuple):
     measured: Measurements
 
 
+class _Readings(NamedTuple):
+    """What a rank brings to a meeting. The ranks take each maximum, so a flag ends up set if it is on any rank."""
+
+    lent_newer: float
+    lent_older: float
+    not_ready: float
+    unsealed: float
+    step_s: float
+    trained_s: float
+    steps_left: float
+    spent_s: float
+    """The cost that is not in the total yet, without `setup_s`, the time for allocating."""
+    setup_s: float
+    slot: float
+    earlier_s: float
+    mirror_wait_s: float
+    copy_s: float
+    """Equals `spent_s` if that includes a snapshot, and is 0 otherwise."""
+    overlapped_s: float
+    torn: float
+    bytes: float
+    negated_meeting_s: float
+    """Negated to get the minimum: only the last rank to arrive has measured the previous meeting without waiting."""
+
+
 class Spending:
     """What snapshots have cost all trainings of a rank's process."""
 
@@ -54,13 +79,22 @@ class SnapshotExchange:
         self._earlier_s = spending.total_s
         self._consensus = consensus
         self._node_ranks = node_ranks
-        # Moments: the training's start, the start of the steps being timed, and the end of the last meeting or pause.
-        self._began_at = self._steps_timed_from = self._continued_at = time.perf_counter()
+
+        self._began_at = time.perf_counter()
+        self._continued_at = self._began_at
+        """The end of the last meeting or pause."""
+        self._steps_timed_from = self._began_at
         self._last_step = resumed
         self._step_s = 1e-6
-        # Durations on this rank: the lost lead, the last meeting, and the pauses that are not charged yet. Agreed by
-        # all ranks: the total cost so far, and the cost of the last snapshot.
-        self._lost_lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
+
+        # Measured on this rank
+        self._lost_lead_s = 0.0
+        self._last_meeting_s = 0.0
+        self._uncharged_pauses_s = 0.0
+
+        # Agreed by all ranks
+        self._spent_s = 0.0
+        self._last_snapshot_s = 0.0
         self._setup_s = 0.0
         """The total time of the pauses for allocating."""
         self._last_charged: Snapshot | None = None
@@ -72,7 +106,7 @@ class SnapshotExchange:
         A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step.
         """
         if self._lost_lead_s:
-            self._paused_s += min(self._lost_lead_s, time.perf_counter() - self._continued_at)
+            self._uncharged_pauses_s += min(self._lost_lead_s, time.perf_counter() - self._continued_at)
             self._lost_lead_s = 0.0
 
     def await_devices(self, devices: set[torch.device]) -> None:
@@ -87,7 +121,7 @@ class SnapshotExchange:
         started = time.perf_counter()
         yield
         self._continued_at = time.perf_counter()
-        self._paused_s += self._continued_at - started
+        self._uncharged_pauses_s += self._continued_at - started
         self._steps_timed_from += self._continued_at - started  # it is no part of a step
 
     def meet(
@@ -117,68 +151,71 @@ class SnapshotExchange:
             self._step_s = (started - self._steps_timed_from) / (step - self._last_step)
 
         new_snapshot = previous if previous is not self._last_charged else None
-        new_cost_s = self._paused_s
-        if new_snapshot is not None:
-            # The device's delay counts only up to the duration of the copy. Any more has another cause, such as an
-            # evaluation. `contended_s` is the time for which sealing has competed for a core.
-            new_cost_s = (
-                max(new_cost_s, min(device_s, new_cost_s + new_snapshot.overlapped_s)) + new_snapshot.contended_s
-            )
+        new_cost_s = self._uncharged_pauses_s if new_snapshot is None else self._cost_of(new_snapshot, device_s)
         setup_s = new_snapshot.setup_s if new_snapshot is not None else 0.0
 
-        # The ranks take the maximum of each value. So a flag in `worst` is set if it is set on any rank.
-        local_values = {
-            "lent_newer": lent_newer,
-            "lent_older": lent_older,
-            "not_ready": accumulating or is_sealing,
-            "unsealed": previous is None or not previous.sealed,
-            "step_s": self._step_s,
-            "trained_s": started - self._began_at,
-            "steps_left": max(0, last_step - step),
-            "spent_s": new_cost_s - setup_s,
-            "setup_s": setup_s,
-            "slot": int(slot),
-            "earlier_s": self._earlier_s,
-            "mirror_wait_s": mirror_wait_s,
-            "copy_s": new_cost_s - setup_s if new_snapshot is not None else 0.0,
-            "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
-            "torn": previous is not None and previous.torn,
-            "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
-            # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
-            "exchange_s": -self._exchange_s,
-        }
-        worst = dict(zip(local_values, self._consensus.largest([*local_values.values()]), strict=True))
+        readings = _Readings(
+            lent_newer=lent_newer,
+            lent_older=lent_older,
+            not_ready=accumulating or is_sealing,
+            unsealed=previous is None or not previous.sealed,
+            step_s=self._step_s,
+            trained_s=started - self._began_at,
+            steps_left=max(0, last_step - step),
+            spent_s=new_cost_s - setup_s,
+            setup_s=setup_s,
+            slot=int(slot),
+            earlier_s=self._earlier_s,
+            mirror_wait_s=mirror_wait_s,
+            copy_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
+            overlapped_s=previous.overlapped_s if previous is not None else 0.0,
+            torn=previous is not None and previous.torn,
+            bytes=previous.bytes * self._node_ranks if previous is not None else 0,
+            negated_meeting_s=-self._last_meeting_s,
+        )
+        worst = _Readings(*self._consensus.largest(readings))
 
         self._continued_at = time.perf_counter()
-        self._exchange_s = self._continued_at - started
-        # `exchange_s` is still negated, so subtracting it adds the previous meeting's duration.
-        self._spent_s -= worst["exchange_s"]
-        if not worst["not_ready"]:
-            self._spent_s += worst["spent_s"]
-            self._setup_s += worst["setup_s"]
-            if worst["copy_s"]:
-                self._cost_s = worst["copy_s"] - worst["exchange_s"]
-            self._paused_s = 0.0
+        self._last_meeting_s = self._continued_at - started
+        self._charge(worst, previous, step)
+        return self._readiness(worst)
+
+    def _cost_of(self, snapshot: Snapshot, device_s: float) -> float:
+        """Return the delay on the host or the device, plus the time for which sealing has competed for a core."""
+        # A delay beyond the duration of the copy has another cause, such as an evaluation.
+        device_delay_s = min(device_s, self._uncharged_pauses_s + snapshot.overlapped_s)
+        return max(self._uncharged_pauses_s, device_delay_s) + snapshot.contended_s
+
+    def _charge(self, worst: _Readings, previous: Snapshot | None, step: int) -> None:
+        meeting_s = -worst.negated_meeting_s
+        self._spent_s += meeting_s
+        if not worst.not_ready:
+            self._spent_s += worst.spent_s
+            self._setup_s += worst.setup_s
+            if worst.copy_s:
+                self._last_snapshot_s = worst.copy_s + meeting_s
+            self._uncharged_pauses_s = 0.0
             self._last_charged = previous
             self._last_step = step
             self._steps_timed_from = self._continued_at
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 
+    def _readiness(self, worst: _Readings) -> Readiness:
         return Readiness(
-            ready=not worst["not_ready"],
+            ready=not worst.not_ready,
             # If any rank has not sealed the newer slot, that slot is written again. Otherwise the older one is.
-            slot_lent=bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
+            slot_lent=bool(worst.lent_newer if worst.unsealed else worst.lent_older),
             measured=Measurements(
-                step_s=worst["step_s"],
-                cost_s=None if worst["unsealed"] else self._cost_s,
-                node_bytes=worst["bytes"],
-                overlapped_s=worst["overlapped_s"],
-                torn=bool(worst["torn"]),
-                trained_s=worst["trained_s"],
+                step_s=worst.step_s,
+                cost_s=None if worst.unsealed else self._last_snapshot_s,
+                node_bytes=worst.bytes,
+                overlapped_s=worst.overlapped_s,
+                torn=bool(worst.torn),
+                trained_s=worst.trained_s,
                 spent_s=self._spent_s,
-                steps_left=worst["steps_left"],
-                earlier_s=worst["earlier_s"],
-                mirror_wait_s=worst["mirror_wait_s"],
-                slot=SlotState(int(worst["slot"])),
+                steps_left=worst.steps_left,
+                earlier_s=worst.earlier_s,
+                mirror_wait_s=worst.mirror_wait_s,
+                slot=SlotState(int(worst.slot)),
             ),
         )

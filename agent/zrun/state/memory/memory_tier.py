@@ -32,9 +32,6 @@ Errors never end training, unless a peer has died. A failed copy is reported onc
 the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
 job then relies on its checkpoints.
 
-Nothing is copied after a fault, because a device may then hold half of an update. The agent only waits briefly for a
-snapshot that is under way, until the rank answers that it has none.
-
 An attempt soon takes a snapshot of the step that it has restored, so that another fault does not lose it. That is
 needless if it found the step in the memory of its only node.
 """
@@ -51,15 +48,15 @@ import torch
 
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase, RankMemory, StopKind
+from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
 from zrun.state.memory.cadence import FIRST_DELAY_S, Measurements, MemoryCadence, Occasion, SlotState
-from zrun.state.memory.exchange import SnapshotExchange, Spending
+from zrun.state.memory.exchange import Readiness, SnapshotExchange, Spending
+from zrun.state.memory.fault_hold import FaultHold
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
@@ -81,23 +78,26 @@ _ALLOCATING_S: Final = 0.005
 """A snapshot whose slot took longer to prepare has allocated it, so its cost is not typical."""
 
 
-class NoMemoryTier:
-    """Stands in for MemoryTier if snapshots are off, or some rank has no slots."""
-
-    def before_checkpoint(self, *_: object, **__: object) -> tuple[None, None]:
-        return None, None
-
-    def is_due(self, _step: int) -> bool:
-        return False
-
-    needs_step = is_due
-
-    def checkpoint_lead_s(self, _step: int) -> float:
-        return 0.0
-
-    def step_done(self, *_: object, **__: object) -> None: ...
-
-    before_step = snapshot_now = supersede = leave = finish = step_done
+def open_memory_tier(
+    context: RankContext,
+    train_state: TrainState,
+    checkpoints: Checkpointer,
+    origin: CopyOrigin,
+    resumed: int,
+    *,
+    in_memory: bool,
+    frozen: FrozenTensors | None,
+) -> "MemoryTier | NoMemoryTier":
+    """Return the memory tier, or its stand-in if there can be no snapshots. Collective; call it after the restore."""
+    if context.heartbeat is None or context.settings.memory_every == "off":
+        return NoMemoryTier()
+    ranks = this_node(origin.world_size).ranks
+    files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
+    if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
+        return NoMemoryTier()
+    return MemoryTier(
+        context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory, frozen=frozen
+    )
 
 
 class MemoryTier:
@@ -134,15 +134,15 @@ class MemoryTier:
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         self._exchange = SnapshotExchange(checkpoints.consensus, len(node.host_ranks), resumed, context.part(Spending))
         self._snapshots = Snapshots(files, origin, threads, resumed)
+        self._fault_hold = FaultHold(context, self._snapshots)
         self._preparation = SlotPreparation(len(node.host_ranks), context.warn)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
 
         self._warned: set[str] = set()
-        self._copying = False
         self._captured: CapturedState | None = None
         """The state of the step just done, if a snapshot has captured it."""
-        self._inherited = resumed if in_memory and node.nodes == 1 else None
+        self._inherited_step = resumed if in_memory and node.nodes == 1 else None
         """The step that an earlier attempt left in memory.
 
         On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
@@ -156,18 +156,16 @@ class MemoryTier:
         """The slots take up memory that the node's budget could ask back."""
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
-        self._has_answered = False
 
-        context.pollers.extend((self._watch_for_fault, self._watch_budget))
-        # Tell the agent that after a fault, it should wait for this rank's answer (see `_answer_agent`).
-        context.note(RankEventKind.HOLDS)
+        context.pollers.extend((self._fault_hold.poll, self._watch_budget))
+        self._fault_hold.announce()
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
         """This rank has finished the body of `progress.step`. Collective at the steps of the cadence.
 
         `cursor` gives the data position on demand. A step that is only `accumulating` gradients cannot be resumed from.
         """
-        if progress.step == self._inherited:
+        if progress.step == self._inherited_step:
             return
         self._exchange.step_done()
         is_due = self._cadence.due(progress.step)
@@ -190,7 +188,7 @@ class MemoryTier:
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
-        if self._captured is None and progress.step != self._inherited:
+        if self._captured is None and progress.step != self._inherited_step:
             self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
 
     def before_checkpoint(
@@ -213,91 +211,48 @@ class MemoryTier:
         """Training continues, so the capture of the previous step is out of date."""
         self._captured = None
 
-    def supersede(self, step: int) -> None:
-        """Discard the snapshot of `step`. The script saves it after its loop, and may have changed the state since."""
-        with in_phase(self._context, Phase.SAVE):
-            self._checkpoints.wait()  # it may be reading a slot
-        with self._slots_lock:
-            self._preparation.stop()
-            self._snapshots.discard(step)
-
-    def leave(self) -> None:
-        """Finish the snapshot under way and keep the slots, because the script is raising an exception."""
-        self._preparation.cancel()
-        self._preparation.wait_briefly()  # not for a pinning, which may be stuck in the driver
-        self._snapshots.wait()
-        self._captured = None
-        self._close()
-
-    def finish(self) -> None:
-        """Release the slots after a normal end. No save may be in flight."""
-        with self._slots_lock:
-            self._slots_allocated = False
-            self._captured = None
-            self._preparation.stop()
-            self._snapshots.release()
-        self._close()
-        self._context.remove_poller(self._watch_budget)
-
-    def _close(self) -> None:
-        self._overlap.close()
-        self._answer_agent()
-        self._context.remove_poller(self._watch_for_fault)
-
-    def _watch_for_fault(self, at_boundary: bool) -> None:
-        """After a fault, answer the agent's HOLD request as soon as no snapshot is under way.
-
-        Pollers are called between steps (`at_boundary`) and on the watcher thread. This one acts only on that thread,
-        because the training thread may be stuck in a collective.
-        """
-        if at_boundary or self._copying or self._snapshots.sealing:
-            return
-        request = self._context.stop_request()
-        if request is not None and request.kind is StopKind.HOLD:
-            self._answer_agent()
-
-    def _answer_agent(self) -> None:
-        """Tell the agent that it need not wait for a snapshot of this rank."""
-        if not self._has_answered:
-            self._has_answered = True
-            self._context.note(RankEventKind.HELD)
-
-    def _watch_budget(self, at_boundary: bool) -> None:
-        """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
-        if at_boundary or not self._slots_allocated or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
-            return
-        if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
-            self._freeing = start_thread(self._guard, self._device, self._free_slots)
-
-    def _free_slots(self) -> None:
-        with self._slots_lock:
-            if self._slots_allocated and self._captured is None and not any(self._snapshots.lent()):
-                self._slots_allocated = False
-                self._preparation.stop()
-                self._snapshots.free()
-                if self._context.heartbeat is not None:
-                    self._context.heartbeat.forget_copy()
+    # Taking a snapshot
 
     def _snapshot(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
-        with self._slots_lock:
-            self._meet_and_copy(progress, occasion, accumulating=accumulating)
-
-    def _meet_and_copy(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
-        """Exchange measurements with the other ranks, and take the snapshot unless there is a reason to wait."""
-        snapshots = self._snapshots
+        """Meet the other ranks, and take the snapshot unless there is a reason to wait."""
         step = progress.step
+        with self._slots_lock:
+            ready, slot_lent, measured = self._meet(step, occasion, accumulating=accumulating)
+            if not ready:
+                return
+            self._cadence.observe(step, measured)
+            if slot_lent:
+                self._postpone_for_save(step, measured)
+                return
+            self._postponed_at = None
+            if self._awaits_comparison(step, measured, occasion):
+                self._cadence.postponed(step, measured)
+                return
+            if not self._cadence.allows(step, measured, occasion):
+                return
+
+            self._fault_hold.is_copying = True
+            try:
+                with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
+                    self._capture(progress, measured, occasion)
+            finally:
+                self._fault_hold.is_copying = False
+
+    def _meet(self, step: int, occasion: Occasion, *, accumulating: bool) -> Readiness:
+        """Wait for the device, and exchange measurements with the other ranks."""
+        snapshots = self._snapshots
         accelerators = devices.accelerators(self._train_state.parameters().values())
         self._exchange.await_devices(accelerators)
         self._device = next((device for device in accelerators if devices.has_streams(device.type)), None)
-        # A periodic snapshot under `auto` can come a step later. Any other waits until the previous one is sealed.
-        if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
+        can_come_later = occasion is Occasion.PERIODIC and self._context.settings.memory_every == "auto"
+        if snapshots.sealing and not can_come_later:
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 snapshots.wait()
         if occasion is Occasion.NEEDED:
             self._preparation.wait_briefly()
 
         heartbeat = self._context.heartbeat
-        ready, slot_lent, measured = self._exchange.meet(
+        readiness = self._exchange.meet(
             snapshots,
             step,
             accumulating=accumulating,
@@ -312,25 +267,7 @@ class MemoryTier:
         elif snapshots.pending is not None and snapshots.pending.error:
             self._warn_once(snapshots.pending.error)
 
-        if not ready:
-            return
-        self._cadence.observe(step, measured)
-        if slot_lent:
-            self._postpone(step, measured)
-            return
-        self._postponed_at = None
-        if self._awaits_comparison(step, measured, occasion):
-            self._cadence.postponed(step, measured)
-            return
-        if not self._cadence.allows(step, measured, occasion):
-            return
-
-        self._copying = True
-        try:
-            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
-                self._capture(progress, measured, occasion)
-        finally:
-            self._copying = False
+        return readiness
 
     def _awaits_comparison(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
@@ -344,7 +281,7 @@ class MemoryTier:
         is_optional = occasion is not Occasion.NEEDED and self._context.settings.memory_every == "auto"
         return is_optional and measured.trained_s < _MAX_COMPARING_S
 
-    def _postpone(self, step: int, measured: Measurements) -> None:
+    def _postpone_for_save(self, step: int, measured: Measurements) -> None:
         """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
         self._cadence.postponed(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
@@ -427,24 +364,70 @@ class MemoryTier:
             self._warned.add(kind)
             self._context.warn(f"no snapshot could be taken in memory, so a restart may repeat more steps: {reason}")
 
+    # Giving up the slots
 
-def open_memory_tier(
-    context: RankContext,
-    train_state: TrainState,
-    checkpoints: Checkpointer,
-    origin: CopyOrigin,
-    resumed: int,
-    *,
-    in_memory: bool,
-    frozen: FrozenTensors | None,
-) -> MemoryTier | NoMemoryTier:
-    """Return the memory tier, or its stand-in if there can be no snapshots. Collective; call it after the restore."""
-    if context.heartbeat is None or context.settings.memory_every == "off":
-        return NoMemoryTier()
-    ranks = this_node(origin.world_size).ranks
-    files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
-    if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
-        return NoMemoryTier()
-    return MemoryTier(
-        context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory, frozen=frozen
-    )
+    def supersede(self, step: int) -> None:
+        """Discard the snapshot of `step`. The script saves it after its loop, and may have changed the state since."""
+        with in_phase(self._context, Phase.SAVE):
+            self._checkpoints.wait()  # it may be reading a slot
+        with self._slots_lock:
+            self._preparation.stop()
+            self._snapshots.discard(step)
+
+    def leave(self) -> None:
+        """Finish the snapshot under way and keep the slots, because the script is raising an exception."""
+        self._preparation.cancel()
+        self._preparation.wait_briefly()  # not for a pinning, which may be stuck in the driver
+        self._snapshots.wait()
+        self._captured = None
+        self._close()
+
+    def finish(self) -> None:
+        """Release the slots after a normal end. No save may be in flight."""
+        with self._slots_lock:
+            self._slots_allocated = False
+            self._captured = None
+            self._preparation.stop()
+            self._snapshots.release()
+        self._close()
+        self._context.remove_poller(self._watch_budget)
+
+    def _close(self) -> None:
+        self._overlap.close()
+        self._fault_hold.answer_agent()
+        self._context.remove_poller(self._fault_hold.poll)
+
+    def _watch_budget(self, at_boundary: bool) -> None:
+        """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
+        if at_boundary or not self._slots_allocated or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+            return
+        if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
+            self._freeing = start_thread(self._guard, self._device, self._free_slots)
+
+    def _free_slots(self) -> None:
+        with self._slots_lock:
+            if self._slots_allocated and self._captured is None and not any(self._snapshots.lent()):
+                self._slots_allocated = False
+                self._preparation.stop()
+                self._snapshots.free()
+                if self._context.heartbeat is not None:
+                    self._context.heartbeat.forget_copy()
+
+
+class NoMemoryTier:
+    """Stands in for MemoryTier if snapshots are off, or some rank has no slots."""
+
+    def before_checkpoint(self, *_: object, **__: object) -> tuple[None, None]:
+        return None, None
+
+    def is_due(self, _step: int) -> bool:
+        return False
+
+    needs_step = is_due
+
+    def checkpoint_lead_s(self, _step: int) -> float:
+        return 0.0
+
+    def step_done(self, *_: object, **__: object) -> None: ...
+
+    before_step = snapshot_now = supersede = leave = finish = step_done

@@ -98,10 +98,10 @@ class SnapshotOverlap:
         self._step_events = []
         if len(step_ends) == _TIMED_EVENTS and None not in step_ends:
             with self._guard:
-                # The first step's duration minus the second's. Events measure milliseconds.
-                self._costs_s.append(
-                    (step_ends[0].elapsed_time(step_ends[1]) - step_ends[1].elapsed_time(step_ends[2])) / 1000
-                )
+                snapshot_end, delayed_end, ordinary_end = step_ends
+                delayed_step_ms = snapshot_end.elapsed_time(delayed_end)
+                ordinary_step_ms = delayed_end.elapsed_time(ordinary_end)
+                self._costs_s.append((delayed_step_ms - ordinary_step_ms) / 1000)
         return median(self._costs_s) if self._costs_s and self._stream is not None else 0.0
 
     def give_up(self, reason: str) -> None:
