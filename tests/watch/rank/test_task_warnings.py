@@ -6,13 +6,13 @@ from zrun.core import env
 from zrun.core.ipc.heartbeat import Flag, create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import held_warnings, sigterm
 from zrun.watch.rank.context import RankContext
 
 
 def test_a_signal_to_the_rank_alone_reaches_its_handler_and_preempts_nothing(tmp_path, monkeypatch, request):
     monkeypatch.setenv(env.TASK, "1")
-    monkeypatch.setattr(sigterm, "_STOP_FOLLOWS_S", 0.0)
+    monkeypatch.setattr(held_warnings, "_STOP_FOLLOWS_S", 0.0)
     create_heartbeat(tmp_path / "block", 0, 1, 0.0)
     rank = RankContext(0, 1, 1, RankSettings(), HeartbeatWriter(tmp_path / "block"))
     rank.raise_flag(Flag.STOPS_AT_STEP)
@@ -24,7 +24,7 @@ def test_a_signal_to_the_rank_alone_reaches_its_handler_and_preempts_nothing(tmp
     signal.raise_signal(signal.SIGUSR1)
     assert handled == []
 
-    rank.part(sigterm._Warnings).look(bytes([signal.SIGUSR1]))
+    rank.part(held_warnings.HeldWarnings).look(bytes([signal.SIGUSR1]), sigterm.scripts_handler)
     assert handled == [signal.SIGUSR1]
     assert not rank.has_flag(Flag.TERM_SEEN)
     assert not rank.has_flag(Flag.WARNED)

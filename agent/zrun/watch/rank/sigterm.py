@@ -13,20 +13,13 @@ In the last case, `hold_handler` has put a `_HeldHandler` in front of the script
 rank calls `hand_over`, which repeats the signal for the script. The loop then goes on, since most handlers only set a
 flag. zrun saves nothing more, so the job resumes from the stop step whatever the script does afterwards.
 
-A *warning* is a signal such as SIGUSR1, which Slurm sends to the tasks of srun before their time limit. The script's
-handlers for warnings wait for the save in the same way (`_Warnings`).
-
-The agent has two kinds of request: STOP means "save at a step, then exit", and END announces its SIGTERM. The rank's
-flag STOPS_AT_STEP says that zrun can save for it, and STOPPED_SAFE that it has obeyed a STOP.
-
-Python handlers do not run during a collective, so the watcher thread also reads signals from a wakeup pipe.
+The script's handlers for Slurm's *warnings*, such as SIGUSR1, wait for the save in the same way (held_warnings.py).
 
 The agent signals only the rank. If the script trains in child processes, the rank passes the agent's SIGTERM on to
 them, and waits for them before it exits, so that they can save.
 """
 
 import _signal  # type: ignore[import-not-found]  # CPython's own
-import contextlib
 import ctypes
 import os
 import signal
@@ -36,16 +29,15 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Final, Protocol
 
-from zrun.core import env
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.held_warnings import HeldWarnings
+from zrun.watch.rank.signal_pipe import SignalPipe
 
 _UNWIND_S: Final = 1.0
 """How long the main thread gets to run its handler before the default action ends the process."""
 _POLL_S: Final = 0.02
-_STOP_FOLLOWS_S: Final = 10.0
-"""A warning that no stop follows within this time was sent to the rank alone."""
 
 
 class EndedByAgent(SystemExit):
@@ -63,59 +55,77 @@ class Workers(Protocol):
     def have_ended(self) -> bool: ...
 
 
-class SignalPipe:
-    """Wakes the watcher thread at a signal. By itself, it leaves SIGTERM as it is."""
-
-    def __init__(self) -> None:
-        self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-
-    def connect(self) -> None:
-        """Call in the main thread. A pipe that the script has set, as asyncio does, stays in place."""
-        if (previous_fd := signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)) != -1:
-            signal.set_wakeup_fd(previous_fd)
-
-    def close(self) -> None:
-        """Outside the main thread, Python cannot be told to forget the pipe, so it stays open."""
-        if threading.current_thread() is not threading.main_thread():
-            return
-        if (previous_fd := signal.set_wakeup_fd(-1)) != self._inlet:
-            signal.set_wakeup_fd(previous_fd)
-        os.close(self.pipe)
-        os.close(self._inlet)
-
-    def wake(self) -> None:
-        """Wake the thread that waits on the pipe."""
-        with contextlib.suppress(OSError):  # the pipe is full, or the script has closed it
-            os.write(self._inlet, b"\0")
-
-    def look(self) -> bytes:
-        """Return the signals received since the last call, one byte each."""
-        try:
-            return os.read(self.pipe, 512)
-        except BlockingIOError:
-            return b""
-
-
 class SigtermHandler(SignalPipe):
     """Turns a SIGTERM into a request for preemption, or ends the rank if the agent has ordered that.
 
-    Both threads see the signal: the main one in `handle`, and the watcher in `look`. If the main thread has not begun
-    to unwind by `_end_at`, the watcher ends the process. Create and arm it in the main thread, before the script runs.
+    Python's handlers do not run during a collective, so two threads see the signal: the main one in `handle`, and the
+    watcher in `look`, through a pipe. Create and arm it in the main thread, before the script runs.
     """
 
     def __init__(self, rank: RankContext, workers: Workers) -> None:
         super().__init__()
         self._rank = rank
         self._workers = workers
-        self._unwinding = self._blocked = False
-        """Whether `handle` has begun to end the rank, and whether `_block` has blocked SIGTERM for a fork."""
+        self._is_unwinding = False
+        """The main thread has begun to end the rank."""
         self._end_at: float | None = None
+        """When the watcher ends the process, unless the main thread is unwinding by then."""
+        self._is_blocked_for_fork = False
 
     def arm(self) -> None:
         signal.set_wakeup_fd(self._inlet, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self.handle)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
         os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._disarm)
+
+    def handle(self, _signal: int, _frame: FrameType | None) -> None:
+        """The Python handler: runs in the main thread as soon as that is not inside native code."""
+        if _passed_to_launch(self._rank):
+            return
+        # A script's handler asks for the default action by reinstalling this method and repeating the signal.
+        must_end = end_ordered(self._rank) or (handed_over(self._rank) and self._is_installed())
+        if not must_end:
+            _ask_preemption(self._rank)
+            return
+
+        self._is_unwinding = True
+        self._workers.terminate()
+        while not self._workers.have_ended():  # the agent kills them all when the time for the stop is up
+            time.sleep(_POLL_S)
+        raise EndedByAgent
+
+    def look(self) -> bytes:
+        """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
+        signals = super().look()
+        self._rank.part(HeldWarnings).look(signals, scripts_handler)
+        if signal.SIGTERM in signals and not _passed_to_launch(self._rank):
+            self._on_sigterm_in_watcher()
+        self._exit_if_main_thread_is_stuck()
+        self._hand_over_after_loop()
+        return signals
+
+    def _on_sigterm_in_watcher(self) -> None:
+        if not end_ordered(self._rank):
+            _ask_preemption(self._rank)
+            return
+        self._workers.terminate()
+        if self._is_installed() and self._end_at is None:
+            self._end_at = time.monotonic() + _UNWIND_S
+
+    def _exit_if_main_thread_is_stuck(self) -> None:
+        is_overdue = self._end_at is not None and not self._is_unwinding and time.monotonic() >= self._end_at
+        if is_overdue and self._workers.have_ended():
+            # Only the main thread may call signal.signal, so use libc instead. A null handler is SIG_DFL.
+            ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def _hand_over_after_loop(self) -> None:
+        """Give the script its signal now if a stop comes after a Session's loop, when no step will save any more."""
+        rank = self._rank
+        has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
+        is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
+        if has_trained and not is_ending and awaited_signal(rank):
+            hand_over(rank)
 
     def ignore(self) -> None:
         """Ignore SIGTERM from now on, unless the script handles it.
@@ -130,10 +140,10 @@ class SigtermHandler(SignalPipe):
 
     def _block(self) -> None:
         """Block SIGTERM during a fork, until the child has reset its handler."""
-        self._blocked = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        self._is_blocked_for_fork = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
     def _unblock(self) -> None:
-        if self._blocked:
+        if self._is_blocked_for_fork:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
     def _disarm(self) -> None:
@@ -144,118 +154,8 @@ class SigtermHandler(SignalPipe):
             signal.set_wakeup_fd(-1)
         self._unblock()
 
-    def handle(self, _signal: int, _frame: FrameType | None) -> None:
-        """The Python handler: runs in the main thread as soon as that is not inside native code."""
-        if _passed_to_launch(self._rank):
-            return
-        # The rank ends if the agent has ordered that. It also ends if, after the hand-over, the script's handler has
-        # reinstalled this method and repeated the signal, which is the usual way to ask for the default action.
-        if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._is_installed()):
-            _ask_preemption(self._rank)
-            return
 
-        self._unwinding = True
-        self._workers.terminate()
-        while not self._workers.have_ended():  # the agent kills them all when the time for the stop is up
-            time.sleep(_POLL_S)
-        raise EndedByAgent
-
-    def look(self) -> bytes:
-        """Handle SIGTERM on the watcher thread. Return the signals received since the last call, one byte each."""
-        signals = super().look()
-        self._rank.part(_Warnings).look(signals)
-        if signal.SIGTERM in signals and not _passed_to_launch(self._rank):
-            if not _end_ordered(self._rank):
-                _ask_preemption(self._rank)
-            else:
-                self._workers.terminate()
-                if self._is_installed():
-                    self._end_at = self._end_at or time.monotonic() + _UNWIND_S
-
-        is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at
-        if is_overdue and self._workers.have_ended():
-            # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
-            # A null handler is SIG_DFL.
-            ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
-            os.kill(os.getpid(), signal.SIGTERM)
-
-        # A stop may come after a Session's loop has ended. No step will save then, so the script gets its signal now.
-        rank = self._rank
-        has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
-        is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
-        if has_trained and not is_ending and awaited_signal(rank):
-            hand_over(rank)
-        return signals
-
-
-class _Warnings:
-    """Has the script of an srun task handle a warning once, although both Slurm and zrun may send it.
-
-    While zrun saves for the script, Slurm's signal is held, and `hand_over` repeats it. Otherwise the handler runs at
-    once, and a flag keeps the agent from sending the signal again. If no stop follows, both are undone.
-
-    While zrun saves for the script, a SIGUSR1 goes like this:
-
-    1. On the main thread, `_HeldHandler` calls `hold`. On the watcher thread, `look` raises the flag WARNED.
-    2. If the agent requests a stop within _STOP_FOLLOWS_S, this class does nothing more.
-    3. Otherwise `look` lowers the flag, moves the signal from `_held` to `_released`, and sends it again. This time
-       `hold` returns False, so the script's handler runs.
-    """
-
-    def __init__(self, rank: RankContext) -> None:
-        self._rank = rank
-        self.numbers = WARNINGS if env.get(env.TASK) else ()
-        """The warning signals. Only a task of srun gets them from Slurm."""
-        self._stop_expected_by: float | None = None
-        self._held: set[int] = set()
-        self._released: set[int] = set()
-        """The held signals that `look` has sent again, and that `hold` must let through once."""
-
-    def hold(self, number: int) -> bool:
-        """Keep a signal from the script. Return False instead if it has been held before, and is now due."""
-        if number in self._released:
-            self._released.remove(number)
-            return False
-        self._held.add(number)
-        self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
-        return True
-
-    def look(self, signals: bytes) -> None:
-        """Note new warnings, and release the held ones if no stop has followed. Call it on the watcher thread."""
-        if any(number in signals for number in self.numbers):
-            self._rank.raise_flag(Flag.WARNED)
-            self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
-        if self._stop_expected_by is None or time.monotonic() < self._stop_expected_by:
-            return
-        request = self._rank.stop_request()
-        if request is not None and request.kind in (StopKind.STOP, StopKind.END):
-            return
-
-        self._stop_expected_by = None
-        self._rank.lower_flag(Flag.WARNED)
-        while self._held:
-            number = self._held.pop()
-            if scripts_handler(number) is not None:  # Lightning removes its own at the end of a fit
-                self._released.add(number)
-                signal.pthread_kill(threading.main_thread().ident or 0, number)
-
-
-class _HeldHandler:
-    """Stands in for the script's handler of a signal, and calls it unless zrun has yet to save."""
-
-    def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
-        self._rank = rank
-        self._handler = handler
-
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        rank = self._rank
-        # There is no save to wait for if zrun does not save for this rank, has saved already, or never will.
-        if not rank.has_flag(Flag.STOPS_AT_STEP) or handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank):
-            self._handler(number, frame)
-        elif number == signal.SIGTERM:
-            _ask_preemption(rank)
-        elif not rank.part(_Warnings).hold(number):
-            self._handler(number, frame)
+# The script's own handlers
 
 
 def hold_handler(rank: RankContext) -> None:
@@ -270,10 +170,29 @@ def hold_handler(rank: RankContext) -> None:
         current = _signal.getsignal(number)
         if not callable(current) or _is_ours(current):
             continue
-        if number != signal.SIGTERM and number not in rank.part(_Warnings).numbers:  # it is no task of srun
+        if number != signal.SIGTERM and number not in rank.part(HeldWarnings).numbers:  # it is no task of srun
             continue
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
+
+
+class _HeldHandler:
+    """Stands in for the script's handler of a signal, and calls it unless zrun has yet to save."""
+
+    def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._rank = rank
+        self._handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        rank = self._rank
+        # The flag says that zrun can save for this rank.
+        will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or end_ordered(rank))
+        if not will_save or _left_the_loop(rank):
+            self._handler(number, frame)
+        elif number == signal.SIGTERM:
+            _ask_preemption(rank)
+        elif not rank.part(HeldWarnings).hold(number):
+            self._handler(number, frame)
 
 
 def _is_ours(handler: object) -> bool:
@@ -292,7 +211,7 @@ def hand_over(rank: RankContext) -> None:
     """Leave the end of this rank to the script, and run its handler if it has one. Raises what the handler raises."""
     number = awaited_signal(rank)
     rank.raise_flag(Flag.HANDED_OVER)
-    rank.raise_flag(Flag.STOPPED_SAFE)
+    rank.raise_flag(Flag.STOPPED_SAFE)  # it has obeyed the request to save and stop
     if number and rank.rank == 0:
         rank.say(f"passing {signal.Signals(number).name} to the script's handler")
     if number:
@@ -322,7 +241,8 @@ def _left_the_loop(rank: RankContext) -> bool:
     return rank.phase()[0] in {Phase.EXIT, Phase.DONE}
 
 
-def _end_ordered(rank: RankContext) -> bool:
+def end_ordered(rank: RankContext) -> bool:
+    """Whether the agent has announced its own SIGTERM."""
     request = rank.stop_request()
     return request is not None and request.kind is StopKind.END
 
