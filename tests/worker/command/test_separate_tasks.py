@@ -8,7 +8,7 @@ import pytest
 from torch.distributed import FileStore, PrefixStore, TCPStore
 
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
-from zrun.worker.command import launchers
+from zrun.worker.command.launcher_hooks import script_start, srun
 
 WARNING = "zrun: warning: srun's tasks stay separate jobs, without snapshots or a common restart, because {}\n"
 
@@ -17,17 +17,17 @@ WARNING = "zrun: warning: srun's tasks stay separate jobs, without snapshots or 
 def meet(tmp_path, monkeypatch, capsys):
     """`meet(store, **fields)` brings two tasks to their first group, and returns what they print."""
     (tmp_path / "train.py").touch()
-    start = launchers._ScriptStart(["train.py"], str(tmp_path), {"SLURM_STEP_NUM_TASKS": "2"})
-    monkeypatch.setattr(launchers, "_start", [start])
-    monkeypatch.setattr(launchers, "armed_rank", lambda: None)
-    monkeypatch.setattr(launchers, "_become_stand_in", lambda *_, **__: pytest.fail("a task has started again"))
+    start = script_start.ScriptStart(["train.py"], str(tmp_path), {"SLURM_STEP_NUM_TASKS": "2"})
+    monkeypatch.setattr(script_start, "_start", [start])
+    monkeypatch.setattr(srun, "armed_rank", lambda: None)
+    monkeypatch.setattr(script_start, "run_again", lambda *_, **__: pytest.fail("a task has started again"))
     monkeypatch.setattr(multiprocessing, "active_children", list)  # other tests may have left some
 
     def meet(store, **fields):
         folder = CommandFolder(tmp_path / "command")
         folder.create(CommandContext([], "train", str(tmp_path), str(tmp_path), sys.executable, fields=fields))
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(lambda rank: launchers._join_tasks(folder, PrefixStore("0", store), rank, 2, set()), (0, 1)))
+            list(pool.map(lambda rank: srun._join_tasks(folder, PrefixStore("0", store), rank, 2, set()), (0, 1)))
         return capsys.readouterr().err
 
     return meet

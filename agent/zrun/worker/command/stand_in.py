@@ -20,6 +20,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Final, NoReturn
 
 from zrun.core import env
@@ -27,7 +28,7 @@ from zrun.core.command import injection, processes
 from zrun.core.host.procfs import ancestors
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.interpreters import RANK_PATH, own_command
-from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import hide_words
 
@@ -59,16 +60,8 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
 
     # The launch gets the launcher's environment, without the entries that have loaded zrun's hooks into it.
     launch_env = injection.without(env.snapshot() if variables is None else variables)
-    request_file = folder.path / f"launch-{uuid.uuid4().hex}.json"
-    words_without_secrets = hide_words(launch.words, context.secret_values(launch_env))
-    request_file.write_text(
-        json.dumps(asdict(replace(launch, words=words_without_secrets, python_path=launch_env.get("PYTHONPATH", ""))))
-    )
-
-    # zrun's process needs PYTHONPATH and the like as they were before the command changed them. None means unset.
-    merged_env = env.without_own(launch_env) | context.own_variables
-    takeover_env = {name: value for name, value in merged_env.items() if value is not None}
-    takeover_env |= env.select((env.INHERITED,))
+    request_file = _write_request(folder, context, launch, launch_env)
+    takeover_env = _takeover_environment(context, launch_env)
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request_file)]
@@ -92,6 +85,24 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         return None
     # A stage is a whole program that runs as a job, without a launcher, so it keeps its own status.
     return _LAUNCHER_FAILED if status and not launch.is_stage else status
+
+
+def _write_request(
+    folder: CommandFolder, context: CommandContext, launch: Launch, launch_env: Mapping[str, str]
+) -> Path:
+    """Describe the launch in a file for the takeover process."""
+    request_file = folder.path / f"launch-{uuid.uuid4().hex}.json"
+    words_without_secrets = hide_words(launch.words, context.secret_values(launch_env))
+    request = replace(launch, words=words_without_secrets, python_path=launch_env.get("PYTHONPATH", ""))
+    request_file.write_text(json.dumps(asdict(request)))
+    return request_file
+
+
+def _takeover_environment(context: CommandContext, launch_env: Mapping[str, str]) -> dict[str, str]:
+    """Return the launch's variables, with PYTHONPATH and the like as zrun had them before the command changed them."""
+    merged_env = env.without_own(launch_env) | context.own_variables
+    takeover_env = {name: value for name, value in merged_env.items() if value is not None}
+    return takeover_env | env.select((env.INHERITED,))
 
 
 def _decline(launch: Launch, why: str) -> None:
@@ -155,32 +166,44 @@ def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _R
 
 
 def _await_end(folder: CommandFolder) -> NoReturn:
-    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage.
-
-    How long this process waits depends on where it stands:
-
-        it is the command itself          not at all, since there is no caller
-        its caller is the host's script   until a signal shows that the script is unwinding, except in a spare copy
-        its caller is another process     until _CALLER_ENDS_S after the last launch, and then it kills that caller
-
-    The wait also ends when the caller or the host dies. A *spare copy* is the command in any but a node's first rank.
-    """
+    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
     context = folder.context()
     caller_pid = os.getppid()
     # A host that is a job's rank runs the command in its own process. Any other host runs it as its child.
     is_the_command = context.host_pid == (os.getpid() if context.job else caller_pid)
 
     received_signals: list[int] = []
-    deadline = time.monotonic() + _CALLER_ENDS_S
     with handling_signals(received_signals.append):
-        # When the caller dies, this process gets another parent.
-        while not is_the_command and caller_pid == os.getppid() and context.host_pid in ancestors(os.getpid()):
-            if received_signals and caller_pid == context.host_pid and not context.is_spare_copy:
-                break
-            if folder.running():
-                deadline = time.monotonic() + _CALLER_ENDS_S
-            elif time.monotonic() >= deadline and caller_pid != context.host_pid:
-                os.kill(caller_pid, signal.SIGKILL)  # it has a handler that does not exit
-                break
-            time.sleep(_POLL_S)
+        if is_the_command:
+            pass  # there is no caller
+        elif caller_pid == context.host_pid:
+            _await_hosts_script(context, received_signals)
+        else:
+            _await_or_kill_caller(folder, caller_pid, context.host_pid)
     raise SystemExit(folder.ended())
+
+
+def _await_hosts_script(context: CommandContext, received_signals: list[int]) -> None:
+    """Wait for the signal which shows that the script in the host's own process is unwinding."""
+    while _both_live(context.host_pid, context.host_pid):
+        # In any but a node's first rank, the host exits without unwinding.
+        if received_signals and not context.is_spare_copy:
+            return
+        time.sleep(_POLL_S)
+
+
+def _await_or_kill_caller(folder: CommandFolder, caller_pid: int, host_pid: int) -> None:
+    """Give the caller until _CALLER_ENDS_S after the command's last launch."""
+    deadline = time.monotonic() + _CALLER_ENDS_S
+    while _both_live(caller_pid, host_pid):
+        if folder.running():
+            deadline = time.monotonic() + _CALLER_ENDS_S
+        elif time.monotonic() >= deadline:
+            os.kill(caller_pid, signal.SIGKILL)  # it has a handler that does not exit
+            return
+        time.sleep(_POLL_S)
+
+
+def _both_live(caller_pid: int, host_pid: int) -> bool:
+    # When the caller dies, this process gets another parent.
+    return caller_pid == os.getppid() and host_pid in ancestors(os.getpid())

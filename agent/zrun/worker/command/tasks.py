@@ -1,7 +1,7 @@
 """Has the members of a script's first process group agree on whether they are tasks of one srun step, and so one job.
 
 Each task begins as a job of its own, because nobody can tell whether it will join the others. To become one job, they
-all run their script again (launchers.py). A member that did so alone would leave the others waiting forever. So they
+all run their script again. A member that did so alone would leave the others waiting forever. So they
 vote in the group's store, before they connect to each other. The first decision that is stored there holds for all.
 """
 

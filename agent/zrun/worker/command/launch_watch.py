@@ -1,0 +1,169 @@
+"""Follows the launches that a rank's script makes, each of which is a job of its own, and ends the script with them.
+
+Say that `zrun python sweep.py` calls torchrun three times. During those launches, the script makes no progress, which
+is no hang. If the second is preempted, the script must end too, or it would go on to the third.
+
+The CommandFolder has the facts. `running()` lists the launches. Any process may call `end(status)` to ask for the end
+of the whole command, and `ended()` returns that status, or None.
+"""
+
+import os
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+from zrun.core import env
+from zrun.core.command import processes
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import Exit, ZrunError
+from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
+from zrun.core.ipc.heartbeat import Flag
+from zrun.watch.errors.report import exit_code_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.sigterm import EndedByAgent, end_ordered
+from zrun.worker.command import stand_in
+from zrun.worker.command.description import trains_itself
+
+_POLL_S: Final = 0.05
+_AGENT_ANSWERS_S: Final = 30.0
+_SPARE_COPY: Final = 0
+"""If several ranks of a node run the command, all but the first ask for this status once they reach their launcher."""
+
+
+class CommandFailedError(ZrunError):
+    code = ErrorCode.COMMAND_FAILED
+
+
+class LaunchWatch:
+    """The watcher thread calls `poll` while the script runs, and the main thread calls `finish` after it."""
+
+    def __init__(self, rank: RankContext, folder: CommandFolder) -> None:
+        self._rank = rank
+        self._folder = folder
+        self.escapes: processes.Escapes | None = None
+        """Warns of processes that seem to train without zrun watching them."""
+        self.is_suspended = False
+        """The script has launched, so zrun looks for neither hangs nor errors in this rank."""
+        self._is_ending = False
+        """zrun is ending the command, so its status is no failure."""
+        self._status = 0
+
+    def poll(self, at_boundary: bool) -> None:
+        """Suspend this job's watching while a launch runs, and end the script if the command must end."""
+        rank = self._rank
+        folder = self._folder
+        if at_boundary:  # a call from the training thread
+            return
+        is_ordinary_rank = not self.is_suspended and trains_itself(rank) and not folder.running()
+        if is_ordinary_rank:
+            return
+        if self.escapes is not None and rank.rank == 0:
+            self.escapes.look()
+
+        if folder.running():
+            self._suspend_watching()
+        elif folder.ended() == _SPARE_COPY:
+            self._exit_as_spare_copy()
+        elif folder.ended() is not None:
+            self._end_script()
+        elif self.is_suspended and trains_itself(rank):
+            self._resume_watching()
+        elif self.is_suspended and end_ordered(rank):
+            # The agent is ending this job, but the launch that got its signal has succeeded nevertheless.
+            folder.end(Exit.PREEMPTED)
+
+    def _suspend_watching(self) -> None:
+        self._rank.raise_flag(Flag.REPLACED)  # the agent expects no progress for now
+        self._rank.raise_flag(Flag.UNWATCHED)  # other processes have done the rank's work, which stays true
+        self.is_suspended = True
+        # A scheduler's signal kills the processes in between. Were the script's error about that reported before
+        # `finish`, the agent would kill the launch in the middle of its save.
+        self._rank.catches_errors = True
+
+    def _resume_watching(self) -> None:
+        self.is_suspended = False
+        self._rank.catches_errors = False
+        self._rank.progressed()
+        self._rank.lower_flag(Flag.REPLACED)
+
+    def _exit_as_spare_copy(self) -> NoReturn:
+        """End the command's processes and this one. The launcher waits for that, and never returns to the script."""
+        processes.signal_command(signal.SIGTERM)
+        self._rank.raise_flag(Flag.REPLACED)
+        self._rank.raise_flag(Flag.FINISHED)
+        os._exit(0)
+
+    def _end_script(self) -> None:
+        """End the script, because a launch was stopped or preempted. This takes several polls.
+
+        1. The flag TERM_SEEN asks the agent to preempt this job too.
+        2. The agent orders the rank's end, after which a SIGTERM raises EndedByAgent in the script.
+        3. A later poll sends that signal, and ends the command's other processes, for which the script may be waiting.
+        """
+        if not end_ordered(self._rank):
+            self._rank.raise_flag(Flag.TERM_SEEN)
+        elif not self._is_ending:
+            self._is_ending = True
+            os.kill(os.getpid(), signal.SIGTERM)
+            processes.end_command(signal.SIGTERM)
+
+    def finish(self, error: BaseException | None) -> None:
+        """Wait for the script's launches. If the command was asked to end, raise in place of the script's outcome."""
+        folder = self._folder
+        if self._rank.child:  # a fork of the script
+            return
+        has_reached_launcher = folder.has_launched() or folder.running() or folder.ended() == _SPARE_COPY
+        if not has_reached_launcher:
+            return
+
+        if isinstance(error, KeyboardInterrupt):
+            folder.relay(signal.SIGINT)
+        with stand_in.handling_signals(folder.relay):
+            if isinstance(error, KeyboardInterrupt | EndedByAgent):
+                folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
+            processes.await_launches(folder)
+
+            requested_status = folder.ended()
+            if requested_status is None:
+                self._record_status(exit_code_of(error) if error else 0)
+                self._advise_after_failure()
+                return
+
+            self._is_ending = True
+            processes.end_command(signal.SIGTERM)
+            self._record_status(requested_status)
+            if requested_status != _SPARE_COPY:
+                self._await_end_request()
+                raise EndedByAgent from None
+
+        # A spare copy has succeeded, although it has made no progress.
+        self._rank.raise_flag(Flag.REPLACED)
+        raise SystemExit(0) from None
+
+    def _record_status(self, status: int) -> None:
+        self._status = status
+        processes.close_launches(self._folder, status)
+        with suppress(OSError):
+            if not trains_itself(self._rank):
+                Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
+
+    def _advise_after_failure(self) -> None:
+        """If the command has failed after a launch had finished, say how to keep that launch's result."""
+        if self._status and self._folder.notes("trained") and not self._folder.context().is_job_file:
+            self._rank.say(processes.KEEP_FINISHED)
+
+    def _await_end_request(self) -> None:
+        """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""
+        deadline = time.monotonic() + _AGENT_ANSWERS_S
+        if not end_ordered(self._rank):
+            self._rank.raise_flag(Flag.TERM_SEEN)
+        while not end_ordered(self._rank) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+
+    def failure(self) -> CommandFailedError | None:
+        """Return the error to report for a command that has failed after a launch. It is never started again."""
+        if not self._status or self._is_ending:
+            return None
+        return CommandFailedError(f"the command ended with status {self._status}")

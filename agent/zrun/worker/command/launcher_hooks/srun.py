@@ -1,0 +1,121 @@
+"""Makes one job of the tasks of `srun zrun python train.py`, if their scripts form one process group.
+
+srun has started its ranks already, so each begins as a job of its own. At their first process group, they vote
+(../tasks.py). If none objects, each runs its script again, as a node of one job.
+"""
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import armed_rank
+from zrun.worker.command import task_folders, tasks
+from zrun.worker.command.launcher_hooks import lightning, script_start
+from zrun.worker.command.launcher_hooks.common import warn
+from zrun.worker.startup import open_files
+
+_TASK_PID: Final = os.getpid()
+"""Tells the task's own process from its forks."""
+
+
+def hook(cores: set[int], hooks: Patches) -> None:
+    """Vote at the script's first process group. `cores` is the CPU affinity with which the script began."""
+    is_first_group = True
+
+    def new_group(group_size: int, group_rank: int, _ranks: Any, _backend: Any, store: Any, *_: Any, **__: Any) -> None:
+        nonlocal is_first_group
+        if is_first_group and (folder := CommandFolder.from_env()):
+            is_first_group = False
+            _join_tasks(folder, store, group_rank, group_size, cores)
+
+    hooks.observe("_new_process_group_helper", new_group, Guard("the joining of srun's tasks", warn))
+
+
+def hook_second_start(hooks: Patches) -> None:
+    """Stop treating the files of the first start as earlier output, once the script is at its process group again."""
+
+    def new_group(*_: Any, **__: Any) -> None:
+        env.drop(env.TASK_FOLDERS)
+
+    hooks.observe("_new_process_group_helper", new_group, Guard("the joining of srun's tasks", warn))
+
+
+def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: set[int]) -> None:
+    """Vote with the group's other members. If they agree, start the script again, and never return.
+
+    The vote goes through the group's TCP store. Its decision is JOIN, NOT_TASKS (the members are not srun's tasks, so
+    there is nothing to report), or else the text of an objection.
+    """
+    variables = script_start.recorded().variables
+    if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
+        return
+
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    task = _describe_task(folder)
+    if hasattr(store, "port"):
+        decision = tasks.Vote(store, rank, size).take_part(task)
+    else:
+        decision = task.objection or "their group does not meet at a TCP port"
+
+    if decision == tasks.JOIN:
+        if rank == 0:
+            why = f"{size} tasks of srun have joined one process group"
+            switch = "if its set-up cannot run twice, give zrun --set disable_hooks=srun-tasks"
+            print(f"zrun: the script runs again from its first line, because {why}; {switch}", file=sys.stderr)
+        options = ["--nproc-per-node=1", f"--nnodes={size}", f"--node-rank={rank}"]
+        options += [f"--master-addr={store.host}", f"--master-port={store.port}"]
+
+        open_files.flush_all()  # the second start may assume that a file is complete if it exists
+        with suppress(OSError):
+            os.sched_setaffinity(0, cores)  # a script that takes its share of them must not divide that share again
+        script_start.run_again(options, task_folders.hand_over(folder.path), is_task=True)
+    elif decision != tasks.NOT_TASKS and rank == 0:
+        warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
+
+
+def _describe_task(folder: CommandFolder) -> tasks.Task:
+    start = script_start.recorded()
+    variables = start.variables
+    context = folder.context()
+    program = start.program
+    return tasks.Task(
+        step=f"{variables.get('SLURM_JOB_ID')}.{context.slurm_step}",
+        number=variables.get("SLURM_PROCID", ""),
+        names=[context.name, *program[: 2 if program[:1] == ["-m"] else 1]],
+        runs=context.runs,
+        own_folder=str(Path(context.runs, context.job)) if context.job else context.workdir,
+        has_token=any(context.own_variables.get(name) for name in (env.TOKEN, env.TOKEN_FILE)),
+        objection=_find_objection(context),
+    )
+
+
+def _find_objection(context: CommandContext) -> str:
+    """Return why this process cannot run its script again as a task's rank, or ""."""
+    start = script_start.recorded()
+    is_worker = os.getpid() != _TASK_PID or sys.modules["multiprocessing"].parent_process() is not None
+    if is_worker or lightning.has_added_ranks():
+        return tasks.NOT_TASKS
+    if context.fields.get("observe"):
+        return "zrun only observes, and so does not run their script again"
+    if sys.modules["multiprocessing"].active_children():
+        return "their script has started processes, which would then run twice"
+
+    script = next(iter(start.program), "")
+    if script != "-m" and not os.path.isfile(Path(start.workdir, script)):  # noqa: PTH113 - code may be too long for a name
+        return "their script is no file"
+    if any("/dev/fd/" in word for word in start.arguments):
+        return "their script reads an inherited descriptor"
+    if "mpi4py.MPI" in sys.modules:
+        return "MPI cannot start twice in one task"
+
+    rank = armed_rank()
+    if rank is not None and rank.heartbeat is not None and rank.heartbeat.completed():
+        return "a task has already trained alone"
+    return ""

@@ -1,0 +1,110 @@
+"""Examines each process that a rank's script starts, and has it load zrun's hooks if it may launch or become a rank.
+
+For `subprocess.run(["torchrun", ...])`, zrun adds variables with which torchrun runs zrun's `sitecustomize`. If the
+job's size leaves no room for a launcher, the call raises instead, since each rank would start a whole training.
+"""
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from zrun.core import env
+from zrun.core.command import injection
+from zrun.core.command.launcher_words import starts_launcher
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.worker.command.description import CommandDescription, trains_itself
+from zrun.worker.startup import own_group
+
+
+class NewProcesses:
+    """`command` and the `folder` that its processes share are both None if the job has no room for a launcher."""
+
+    def __init__(self, rank: RankContext, command: CommandDescription | None, folder: CommandFolder | None) -> None:
+        self._rank = rank
+        self._command = command
+        self._folder = folder
+        self.expects_launch = False
+        """The script has started a process that is expected to launch."""
+
+    def examine(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle the audit event of a new process. That of Popen has the arguments (executable, args, cwd, env)."""
+        is_popen = event == "subprocess.Popen"
+        command = arguments[1] if is_popen else arguments[0]
+        variables: Any = arguments[3] if is_popen else None
+        if isinstance(command, str | bytes):
+            command = [command]
+        try:
+            words = [os.fsdecode(word) for word in command]
+        except TypeError:
+            return  # the call raises its own error
+        if trains_itself(self._rank):
+            return
+
+        if self._duplicates_training(variables):
+            self.require_room_for_launcher()
+        if starts_launcher(words):
+            self.require_room_for_launcher()
+            self.expects_launch = self._folder is not None
+            self._inject(variables)
+            return
+        if self._command is None or self._folder is None:
+            return
+
+        if self._command.runs_once_per_node and _is_dispatch(words):
+            self.expects_launch = True
+            with suppress(OSError):
+                self._folder.expect_dispatch(words[1:])
+        # Below a command that `is_program`, all processes load the hooks already.
+        elif not self._command.is_program and _may_become_rank(words):
+            self._inject(variables)
+
+    def require_room_for_launcher(self) -> None:
+        """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
+        if self._command is None and not trains_itself(self._rank):
+            raise own_group.LauncherPerRankError
+
+    def _duplicates_training(self, variables: Any) -> bool:
+        """Whether this rank is not its node's first, yet starts a process that is rank 0 of a group."""
+        if not variables or self._rank.settings.observe:
+            return False
+        return own_group.is_further_rank() and own_group.leads_group(variables.get("RANK"), variables.get("WORLD_SIZE"))
+
+    def _inject(self, variables: Any) -> None:
+        """Have a new process run zrun's `sitecustomize`. `variables` is its environment, or None for the script's."""
+        if self._folder is None:
+            return
+        with Guard("the take-over of this launch", self._rank.warn):
+            if variables is None:
+                env.change(injection.variables(self._folder, env.snapshot()))
+            else:
+                variables.update(injection.variables(self._folder, variables))
+
+
+def _is_dispatch(words: list[str]) -> bool:
+    """Whether a tool starts one of its own files in place of itself, as some do for one GPU instead of a launcher.
+
+    For example, `tool train config.yaml` may start `python .../site-packages/tool/train.py config.yaml`.
+    The file must be in the package of the tool's entry point, and be named like the subcommand or get its arguments.
+    """
+    main_globals = vars(sys.modules["__main__"]).values()
+    packages = {str(getattr(value, "__module__", "")).partition(".")[0] for value in main_globals if callable(value)}
+    roots = [root for name in packages for root in getattr(sys.modules.get(name), "__path__", ())]
+    is_tool = not sys.argv[0].endswith(".py")
+    if not is_tool or len(words) <= 2:
+        return False
+
+    interpreter, file, *arguments = words
+    is_own_file = interpreter == sys.executable and any(file.startswith(f"{root}/") for root in roots)
+    return is_own_file and (arguments == sys.argv[2:] or [Path(file).stem] == sys.argv[1:2])
+
+
+def _may_become_rank(words: list[str]) -> bool:
+    """Whether the command starts Python, in a job that takes in the processes that join a process group."""
+    if not env.get(env.INVITATION) or not words:
+        return False
+    program = words[0]  # it may also be a line for the shell
+    return program == sys.executable or Path(program.partition(" ")[0]).name.startswith("python")
