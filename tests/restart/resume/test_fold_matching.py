@@ -7,8 +7,8 @@ import time
 import pytest
 import torch
 
+from zrun.restart.resume.call_description import describe
 from zrun.restart.resume.call_matching import Call, TrainingRecord, follow_edits, is_same_folder, match
-from zrun.restart.resume.framework_checkpoints import describe
 from zrun.restart.resume.settings import SHAPES
 
 

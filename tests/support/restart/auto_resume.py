@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from zrun.restart.resume import framework_checkpoints, source
+from zrun.restart.resume import framework_checkpoints, identity, source
+from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
-from zrun.restart.resume.framework_checkpoints import Format
 
 FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
 
@@ -18,7 +18,7 @@ def restart(attempt, monkeypatch):
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
         monkeypatch.setattr(source, "current_rank", lambda: rank)
-        monkeypatch.setattr(framework_checkpoints, "_KILLED_WITHIN_S", 0)
+        monkeypatch.setattr(identity, "_KILLED_WITHIN_S", 0)
 
     start(1)
     return start

@@ -21,9 +21,11 @@ from zrun.core.storage import reads
 from zrun.integrations.hf import checkpoints
 from zrun.integrations.hf.plan import read_plan
 from zrun.restart.resume import strict_lookups
+from zrun.restart.resume.call_description import describe
 from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
-from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source, find_samples
 from zrun.restart.verify.verification import verifier_of

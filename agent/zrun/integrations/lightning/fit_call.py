@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING, Any, Final
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.lightning import checkpoints, moved_folder
 from zrun.restart.models.module import index_module
+from zrun.restart.resume.call_description import describe
 from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Lack
-from zrun.restart.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import choose_source
 from zrun.restart.script_saves.extra_saves import is_remote

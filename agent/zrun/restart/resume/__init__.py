@@ -1,5 +1,5 @@
 """Chooses what a training of Trainer or Lightning resumes from. source.py collects the candidates for chooser.py.
 
-call_matching.py finds the same call of `train` or `fit` in an earlier attempt, and framework_checkpoints.py has the
-checkpoints that it wrote.
+framework_checkpoints.py follows one call of `train` or `fit`. identity.py finds the same call in an earlier attempt, by
+the rules of call_matching.py. catalog.py lists the checkpoints that it wrote, and proposal.py picks one.
 """

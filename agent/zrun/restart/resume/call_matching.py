@@ -3,21 +3,19 @@
 A script may train several times (stages, folds), skip what it has finished, and name its output directory after the
 time of day. Resuming another training's checkpoint would be silently wrong, so an ambiguous match is no match.
 
-Earlier attempts have recorded their calls and checkpoints in the *ledger*, the job's log of saves. FrameworkCheckpoints
+Earlier attempts have recorded their calls and checkpoints in the *ledger*, the job's log of saves. TrainingIdentity
 reads them with `replay`, adjusts the new call with `follow_edits`, and then asks `match`.
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.strings import moments
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume.settings import SHAPES
 
-_KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
-"""The attributes by which calls are matched, besides the signature, from the most specific to the least."""
 _COUNTER: Final = re.compile(r"\d+")
 _VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
 """A tool such as ms-swift numbers the folders that it names after the time."""
@@ -67,6 +65,14 @@ class TrainingRecord:
     """The checkpoint that the script asked for in the first attempt."""
 
 
+class _PathOwner(NamedTuple):
+    """The training that has saved to a path last."""
+
+    training: TrainingRecord
+    first_valid_index: int
+    """In its `checkpoints`, the path's entries before this index are superseded by a later save."""
+
+
 def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     """Return the trainings in which `rank` was the framework's rank 0, from these events of the ledger:
 
@@ -78,15 +84,14 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     A path belongs to the training that has saved to it last.
     """
     trainings: dict[str, TrainingRecord] = {}
-    # By a checkpoint's path: its training, and the index of its last `saved` entry in that training's `checkpoints`.
-    owners: dict[str, TrainingRecord] = {}
-    last_saved_index: dict[str, int] = {}
+    owners: dict[str, _PathOwner] = {}
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
-            record = trainings.setdefault(entry["id"], TrainingRecord(entry["id"], call, started_from=call.requested))
-            record.call = call
-            record.settings |= call.settings
+            if entry["id"] not in trainings:
+                trainings[entry["id"]] = TrainingRecord(entry["id"], call, started_from=call.requested)
+            trainings[entry["id"]].call = call
+            trainings[entry["id"]].settings |= call.settings
         elif (training := trainings.get(entry.get("id", ""))) is None:
             continue
         elif entry["event"] == "settings":
@@ -96,22 +101,25 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
         elif entry["event"] == "rolled-back":
             training.finished = False
             training.checkpoints = []
-            last_saved_index = {path: index for path, index in last_saved_index.items() if owners[path] is not training}
+            owners = {path: owner for path, owner in owners.items() if owner.training is not training}
         elif entry["event"] in {"saving", "saved"}:
-            if owners.get(entry["path"]) is not training:
-                last_saved_index.pop(entry["path"], None)
-            training.checkpoints.append(entry)
+            path = entry["path"]
             if entry["event"] == "saved":
-                last_saved_index[entry["path"]] = len(training.checkpoints) - 1
-            owners[entry["path"]] = training
+                owners[path] = _PathOwner(training, first_valid_index=len(training.checkpoints))
+            elif path not in owners or owners[path].training is not training:
+                owners[path] = _PathOwner(training, first_valid_index=0)
+            training.checkpoints.append(entry)
 
     for training in trainings.values():
-        training.checkpoints = [  # without the entries that a later save to the same path supersedes
-            entry
-            for index, entry in enumerate(training.checkpoints)
-            if owners[entry["path"]] is training and index >= last_saved_index.get(entry["path"], 0)
-        ]
+        training.checkpoints = list(_valid_checkpoints(training, owners))
     return list(trainings.values())
+
+
+def _valid_checkpoints(training: TrainingRecord, owners: dict[str, _PathOwner]) -> Iterator[Entry]:
+    for index, entry in enumerate(training.checkpoints):
+        owner = owners.get(entry["path"])
+        if owner is not None and owner.training is training and index >= owner.first_valid_index:
+            yield entry
 
 
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
@@ -134,37 +142,42 @@ def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
     return replace(call, settings=settings)
 
 
+_EXACT_KEY: Final = ("directory", "site")
+_KEYS: Final = (_EXACT_KEY, ("directory",), ("timeless", "site"), ("site",), ())
+"""The attributes by which calls are matched, besides the signature, from the most specific to the least."""
+
+
 def match(
-    call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]
+    call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]
 ) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
     """Return the training that `call` continues and an empty list, or else None and the trainings that it might be.
 
-    `taken` holds the ids of the trainings that this attempt has already begun. The rules, in order:
+    `begun_ids` holds the ids of the trainings that this attempt has already begun. The rules, in order:
 
     1. A trial of a hyperparameter search is matched by its settings and its place in the order.
     2. Among the trainings with the same signature, the first of `_KEYS` that fits any must fit exactly one.
     3. If none has the signature, the call may be an interrupted training whose hyperparameters were edited.
     """
-    if (trial := _trial_of_search(call, earlier, taken)) is not None:
+    if (trial := _trial_of_search(call, earlier, begun_ids)) is not None:
         return trial, []
 
     for key in _KEYS:
         matches = [training for training in earlier if _agree_in(("signature", *key), training.call, call)]
         if not matches:
             continue
-        untaken = [training for training in matches if training.id not in taken]
-        if len(matches) == len(untaken) == 1:
-            only_match = untaken[0]
-            is_exact = key == _KEYS[0]
+        not_begun = [training for training in matches if training.id not in begun_ids]
+        if len(matches) == len(not_begun) == 1:
+            only_match = not_begun[0]
+            is_exact = key == _EXACT_KEY
             if is_exact and _may_be_next_iteration(call, only_match, earlier):
-                return None, untaken
+                return None, not_begun
             # A loose match with a finished training is not enough: the call may be the script's next stage.
             if is_exact or not only_match.finished or _has_moved(call, only_match):
                 return only_match, []
-        return None, [training for training in untaken if not training.finished]
+        return None, [training for training in not_begun if not training.finished]
 
     # No training has this signature. One whose hyperparameters were edited still has its line, model and directory.
-    edited = replaced(call, earlier, taken)
+    edited = replaced(call, earlier, begun_ids)
     if edited is not None:
         has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
         if has_same_model and edited.call.timeless == call.timeless:
@@ -176,7 +189,9 @@ def _agree_in(attributes: Sequence[str], call: Call, other: Call) -> bool:
     return all(getattr(call, name) == getattr(other, name) for name in attributes)
 
 
-def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
+def _trial_of_search(
+    call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]
+) -> TrainingRecord | None:
     """Match a call in a search: one line has made several trainings in one directory, and the last was interrupted.
 
     A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
@@ -188,7 +203,7 @@ def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Colle
     trials = [
         training for training in earlier if (training.call.site, training.call.directory) == (call.site, call.directory)
     ]
-    if len(trials) < 2 or trials[-1].finished or trials[-1].id in taken:
+    if len(trials) < 2 or trials[-1].finished or trials[-1].id in begun_ids:
         return None
 
     equal_trials = [
@@ -196,37 +211,24 @@ def _trial_of_search(call: Call, earlier: Sequence[TrainingRecord], taken: Colle
     ]
     equal_trials = [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
 
+    interrupted = trials[-1]
+    begun_count = sum(trial.id in begun_ids for trial in trials)
+    may_have_skipped = begun_count == 0 and interrupted in equal_trials
+
     # A script that repeats all its calls has begun exactly the first trials, and this call is the next of them.
-    begun_count = sum(trial.id in taken for trial in trials)
-    has_new_calls = not set(taken) <= {training.id for training in earlier}
-    is_in_order = not has_new_calls and all(trial.id in taken for trial in trials[:begun_count])
-
-    may_have_skipped = begun_count == 0 and trials[-1] in equal_trials
-    if is_in_order and trials[begun_count] in equal_trials and not may_have_skipped:
-        return trials[begun_count]
+    has_only_repeated = set(begun_ids) <= {training.id for training in earlier}
+    is_in_order = has_only_repeated and all(trial.id in begun_ids for trial in trials[:begun_count])
+    next_trial = trials[begun_count]
+    if is_in_order and next_trial in equal_trials and not may_have_skipped:
+        return next_trial
     # Otherwise the call continues the interrupted trial, provided that it is like no other.
-    return trials[-1] if equal_trials == trials[-1:] else None
+    return interrupted if equal_trials == [interrupted] else None
 
 
-def is_same_folder(call: Call, before: Call, now: float) -> bool:
-    """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
-    folder = moments.mask_dates(call.directory, now - _DAY_S, now)
-    earlier_folder = moments.mask_dates(before.directory, 0.0, now)
-    if call.directory == before.directory:
-        return True
-    return _VERSION_BEFORE_TIME.sub("/", folder) == _VERSION_BEFORE_TIME.sub("/", earlier_folder)
-
-
-def replaced(call: Call, earlier: Sequence[TrainingRecord], taken: Collection[str]) -> TrainingRecord | None:
-    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
-
-    A line that has trained before is in a library's loop, as in a search for hyperparameters.
-    """
-    same_site = [training for training in earlier if training.call.site == call.site]
-    if len(same_site) != 1 or call.in_loop:
-        return None
-    training = same_site[0]
-    return None if training.finished or training.id in taken else training
+def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:
+    """A loop that reuses one directory and skips finished folds makes the same call for the next fold."""
+    directories = {other.call.directory for other in earlier if other.call.site == call.site}
+    return call.in_loop and training.finished and len(directories) == 1
 
 
 def _has_moved(call: Call, training: TrainingRecord) -> bool:
@@ -241,7 +243,22 @@ def _has_moved(call: Call, training: TrainingRecord) -> bool:
     return call.site == before.site and not (call.in_loop or has_counter)
 
 
-def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:
-    """A loop that reuses one directory and skips finished folds makes the same call for the next fold."""
-    directories = {other.call.directory for other in earlier if other.call.site == call.site}
-    return call.in_loop and training.finished and len(directories) == 1
+def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
+    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
+
+    A line that has trained before is in a library's loop, as in a search for hyperparameters.
+    """
+    same_site = [training for training in earlier if training.call.site == call.site]
+    if len(same_site) != 1 or call.in_loop:
+        return None
+    training = same_site[0]
+    return None if training.finished or training.id in begun_ids else training
+
+
+def is_same_folder(call: Call, before: Call, now: float) -> bool:
+    """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
+    folder = moments.mask_dates(call.directory, now - _DAY_S, now)
+    earlier_folder = moments.mask_dates(before.directory, 0.0, now)
+    if call.directory == before.directory:
+        return True
+    return _VERSION_BEFORE_TIME.sub("/", folder) == _VERSION_BEFORE_TIME.sub("/", earlier_folder)

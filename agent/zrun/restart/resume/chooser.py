@@ -93,29 +93,38 @@ def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Ca
     that the script asks for, and then older ones that may stand in for it.
     """
     state = next((candidate for candidate in candidates if candidate.origin is Origin.STATE), None)
-    # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
-    job_checkpoints = [
-        candidate
-        for candidate in candidates
-        if candidate.origin is Origin.JOB and (state is None or candidate.attempt >= state.attempt)
-    ]
-    usable = [candidate for candidate in job_checkpoints if not candidate.defect]
-    if not usable:
-        usable = [candidate for candidate in job_checkpoints if candidate.lacks is Lack.RANKS]
+    checkpoint = _newest_of_job(candidates, state)
+    if state is not None and checkpoint is not None:
+        return _choose_between(state, checkpoint)
+    if (only_source := state or checkpoint) is not None:
+        return only_source, NEWEST
 
-    if state is not None and (not usable or usable[0].step <= state.step):
+    intact = {candidate.path: candidate for candidate in candidates if not candidate.defect}
+    requested = next((intact[path] for path in request if path in intact), None)
+    return requested, "the job has saved nothing usable"
+
+
+def _newest_of_job(candidates: Sequence[Candidate], state: Candidate | None) -> Candidate | None:
+    """Return the job's newest intact checkpoint, or else the newest that only lacks the files of some ranks."""
+    checkpoints = [candidate for candidate in candidates if candidate.origin is Origin.JOB]
+    if state is not None:
+        # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
+        checkpoints = [checkpoint for checkpoint in checkpoints if checkpoint.attempt >= state.attempt]
+    usable = [checkpoint for checkpoint in checkpoints if not checkpoint.defect]
+    if not usable:
+        usable = [checkpoint for checkpoint in checkpoints if checkpoint.lacks is Lack.RANKS]
+    return usable[0] if usable else None
+
+
+def _choose_between(state: Candidate, checkpoint: Candidate) -> tuple[Candidate, str]:
+    if checkpoint.step <= state.step:
         return state, NEWEST
-    if not usable:
-        intact = {candidate.path: candidate for candidate in candidates if not candidate.defect}
-        return next((intact[path] for path in request if path in intact), None), "the job has saved nothing usable"
-
-    newest = usable[0]
-    lead = lead_needed(newest)
-    if state is not None and lead is None:
-        return state, f"{newest.path.name} lacks a part of the trained state"
-    if state is not None and lead is not None and newest.step <= state.step + lead:
-        return state, f"{newest.path.name} is only a few steps newer, and lacks {newest.lacks}"
-    return newest, NEWEST
+    lead = lead_needed(checkpoint)
+    if lead is None:
+        return state, f"{checkpoint.path.name} lacks a part of the trained state"
+    if checkpoint.step <= state.step + lead:
+        return state, f"{checkpoint.path.name} is only a few steps newer, and lacks {checkpoint.lacks}"
+    return checkpoint, NEWEST
 
 
 def lead_needed(checkpoint: Candidate) -> int | None:

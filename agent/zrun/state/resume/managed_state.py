@@ -37,7 +37,8 @@ from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.resume import failed_restores, settings
 from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
-from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints, TrainingMatch
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.identity import TrainingMatch
 from zrun.restart.resume.source import Saved
 from zrun.restart.saves.extra_saver import ExtraSaver
 from zrun.restart.saves.save_adapter import SaveAdapter

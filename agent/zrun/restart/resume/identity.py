@@ -1,0 +1,236 @@
+"""Establishes which of the job's trainings a call of `train()` or `fit()` is, and ends a job that has the wrong one.
+
+A script may train several times. Each training has an id, under which the *ledger*, the job's log of saves, records its
+call, its settings and its checkpoints. A call that continues an earlier attempt's training takes over that id.
+
+A launch guesses whether its command continues an old run, but only the running script shows what it trains. If the
+guess proves wrong, the job ends before its first step.
+"""
+
+import functools
+import time
+import uuid
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from weakref import WeakKeyDictionary
+
+from zrun.core import env
+from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING, ResumeRiskError
+from zrun.core.host.private_files import write_text
+from zrun.core.run_dir import RunFolder
+from zrun.formats import other_runs
+from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.resume import call_matching, settings, unfinished_runs
+from zrun.restart.resume.call_matching import Call, TrainingRecord
+from zrun.restart.resume.catalog import Catalog
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+_KILLED_WITHIN_S: Final = 60.0
+_begun_ids: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
+"""The ids of the trainings that this attempt has begun."""
+
+
+class TrainingMatch(StrEnum):
+    """How a training relates to earlier attempts, and to the one whose state zrun has saved."""
+
+    CONTINUES = "continues"
+    """An earlier attempt began it, and the script asks only for its newest state."""
+    BEGINS = "begins"
+    """The training is new, or the script asks for another starting point."""
+    REPEATS = "repeats"
+    """An earlier attempt began it too, but the saved one comes later, and may still be resumed."""
+    PRECEDES = "precedes"
+    """The training is new, and the saved one may still be resumed later in this attempt."""
+    ABANDONS = "abandons"
+    """The training replaces the saved one, and nothing else is going to report that."""
+
+
+class TrainingIdentity:
+    """Starts as a new training, until `begin` finds an earlier one.
+
+    Only the *leader*, the framework's rank 0, is given the `tracker`, which has the ledger. The others record nothing.
+    """
+
+    def __init__(self, rank: RankContext, tracker: Tracker | None, guard: Guard) -> None:
+        self.id = uuid.uuid4().hex
+        self.continues = False
+        """An earlier attempt began this training, and the script asks only for its newest state."""
+        self.was_finished = False
+        self.newest_earlier_path: str | None = None
+        """An earlier attempt's newest checkpoint, which the warning names if this call starts over."""
+        self.starting_points: set[Path] = set()
+        """The checkpoints that the script has asked for, in the first attempt and in this one."""
+
+        self._rank = rank
+        self._tracker = tracker
+        self._guard = guard
+        self._earlier_settings: Mapping[str, str] = {}
+        """The settings of the interrupted training that this one continues or replaces."""
+        self._auto_resume_mark: Path | None = None
+        """A marker file, set if zrun has continued an old run without `--resume`. The training must be the same."""
+
+    def begin(self, call: Call, catalog: Catalog) -> None:
+        """On the leader: find the training that `call` continues, add its checkpoints to `catalog`, and record it."""
+        assert self._tracker is not None
+        begun_ids = _begun_ids.setdefault(self._tracker, set())
+        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        earlier = call_matching.replay(self._tracker.entries, self._rank.rank)
+        call = call_matching.follow_edits(call, earlier)
+        self._call = call
+        same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
+
+        # Even without a match, the call has a predecessor if an interrupted training was made by the same line.
+        predecessor = same_training or call_matching.replaced(call, earlier, begun_ids)
+        if predecessor is not None and not predecessor.finished:
+            self._earlier_settings = predecessor.settings
+            self._compare_folders(call, predecessor.call)
+        warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        self._compare_settings(call.settings, warning if same_training else "")
+
+        if same_training is not None:
+            self.id = same_training.id
+            self.was_finished = same_training.finished
+            self.continues = _wants_newest_state(call, same_training)
+            if self.continues:
+                catalog.take_over(same_training.checkpoints)
+        if call.requested is None:
+            self.newest_earlier_path = _newest_path([same_training] if same_training else possible_trainings)
+
+        self.record("training", call=asdict(call))
+        begun_ids.add(self.id)
+        starts = (call.requested, same_training.started_from if same_training else None)
+        self.starting_points = {Path(path).resolve() for path in starts if path}
+
+    def record(self, event: str, **fields: Any) -> None:
+        if self._tracker is not None and not self._guard.disabled:
+            with self._guard:
+                self._tracker.ledger.append(event, id=self.id, **fields)
+
+    def match(self, saved_id: str | None) -> TrainingMatch | None:
+        """On the leader: relate this call to the training `saved_id`, to which zrun's newest own state belongs.
+
+        Say that a script trains A and then B, and that the state is B's. After a restart, the result is:
+
+            for the call of A                                  REPEATS
+            for the call of B                                  CONTINUES
+            for a new call on another line, before B           PRECEDES, if B is unfinished
+            for a call on B's line that trains another model   ABANDONS, if B is unfinished and in no loop
+            for a new call after that of B                     BEGINS
+
+        Returns None if this call could not be identified.
+        """
+        if self._tracker is None or self._guard.disabled:
+            return None
+        begun_ids = _begun_ids[self._tracker]
+        earlier = {training.id: training for training in call_matching.replay(self._tracker.entries, self._rank.rank)}
+        state_owner = earlier.get(saved_id or "")
+        call = self._call
+
+        # There is no state, or this attempt has reached its training, in this call or before.
+        if state_owner is None or saved_id in begun_ids:
+            return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
+        if self.id in earlier:
+            return TrainingMatch.REPEATS
+
+        if state_owner.finished:
+            # This may be the next stage, or else the same training after an edit that has hidden that.
+            is_first_call = begun_ids.isdisjoint(earlier)
+            is_alike = (call.directory, call.signature) == (state_owner.call.directory, state_owner.call.signature)
+            return TrainingMatch.ABANDONS if is_first_call and is_alike and not call.in_loop else TrainingMatch.BEGINS
+        # The same line, outside a loop, cannot be reached again.
+        if call.site != state_owner.call.site or call.in_loop:
+            return TrainingMatch.PRECEDES
+        # If an earlier checkpoint goes unused, that is reported anyway, so ABANDONS would report the loss twice.
+        return TrainingMatch.BEGINS if self.newest_earlier_path else TrainingMatch.ABANDONS
+
+    def roll_back(self) -> None:
+        """Note that the job goes back to an earlier step of this training."""
+        self.newest_earlier_path = None
+        self.continues = True
+        self.record("rolled-back")
+
+    # Checking that it is the expected training
+
+    def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
+        """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
+        self._compare_settings(built if restored else {}, "new optimizer settings have no effect on a resumed training")
+        self.record("settings", settings=built)
+
+    def _compare_folders(self, call: Call, before: Call) -> None:
+        if self._auto_resume_mark and not call_matching.is_same_folder(call, before, time.time()):
+            self._refuse(self._auto_resume_mark, f"the output folder was {before.directory}, not {call.directory}")
+
+    def _compare_settings(self, now: Mapping[str, str], warning: str) -> None:
+        """Warn if the settings differ from those of the interrupted training.
+
+        If zrun has continued this run without `--resume`, a difference shows that guess to be wrong, and ends the job.
+        """
+        if not (edits := settings.differences(self._earlier_settings, now)):
+            return
+        if self._auto_resume_mark:
+            self._refuse(self._auto_resume_mark, edits)
+        if warning:
+            self._rank.warn(f"{warning}: {edits}")
+
+    def _refuse(self, mark: Path, edits: str) -> NoReturn:
+        """Fail the run, so that its command starts a new one. The ranks are killed, so none saves untrained state."""
+        write_text(mark, edits)
+        problem = f"this is another training than the one that was interrupted: {edits}"
+        hint = "The same command now starts a new run. To continue the old one, add --resume."
+        self._end_job(ANOTHER_TRAINING, problem, hint)
+
+    def give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
+        """Fail a job file's new run if it is about to repeat an interrupted training. Its launch then resumes that."""
+        if self._tracker is None or self._guard.disabled or self._rank.rank != 0:
+            return
+        folder = RunFolder(Path(env.get(env.RUN_DIR)))
+        if job := unfinished_runs.find_run_of(self._call, optimizer_settings, folder):
+            other_runs.write_match(folder, job)
+            what = f"this is the training that {job} has not finished, with the same output folder"
+            hint = f"Launch again with --resume={job} to continue it, or with --fresh to start over."
+            self._end_job(UNFINISHED_TRAINING, what, hint)
+
+    def _end_job(self, risk: str, what: str, hint: str) -> NoReturn:
+        self._rank.report_risk(risk, what, hint)
+        time.sleep(_KILLED_WITHIN_S)
+        raise ResumeRiskError(what, hint)  # no coordinator has answered
+
+
+def _wants_newest_state(call: Call, training: TrainingRecord) -> bool:
+    """Return False if the script now asks for a particular checkpoint, which zrun then respects."""
+    if call.requested is None:
+        return True
+    if call.requested == training.call.requested:  # it only names its starting point again
+        return True
+
+    # The script may have looked for the newest checkpoint itself, which need not be complete.
+    saved = _completed_saves(training)
+    # A signal handler's save may be ahead of the step from which the job has resumed, and so still look the newest.
+    handler_saves = [entry for entry in saved if entry.get("after_stop")]
+    regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
+    seemingly_newest = (*handler_saves, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    return Path(call.requested).resolve() in {Path(entry["path"]).resolve() for entry in seemingly_newest}
+
+
+def _newest_path(trainings: list[TrainingRecord]) -> str | None:
+    paths: list[str] = [entry["path"] for training in trainings for entry in _completed_saves(training)]
+    return paths[-1] if paths else None
+
+
+def _completed_saves(training: TrainingRecord) -> list[Entry]:
+    return [entry for entry in training.checkpoints if entry["event"] == "saved"]
+
+
+@functools.cache
+def _consume_mark(mark: Path) -> Path | None:
+    """Remove the mark, which counts for this attempt only. Return it if it existed."""
+    with suppress(OSError):
+        mark.unlink()
+        return mark
+    return None
