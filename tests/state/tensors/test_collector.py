@@ -18,7 +18,8 @@ def test_the_collections_of_a_snapshot_do_not_grow_with_its_tensors(tmp_path):
     state = TrainState(torch.nn.ParameterList(torch.ones(1) for _ in range(3000)))
     saver = Checkpointer(tmp_path, job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
     (tmp_path / "slot").touch()
-    snapshots = Snapshots({0: [str(tmp_path / "slot")]}, CopyOrigin("j", 1, 0, 1, {}), 1, 0)
+    (tmp_path / "other").touch()
+    snapshots = Snapshots({0: [str(tmp_path / "slot"), str(tmp_path / "other")]}, CopyOrigin("j", 1, 0, 1, {}), 1, 0)
 
     counts = []
     for step in (1, 2):

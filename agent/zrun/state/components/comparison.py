@@ -13,7 +13,8 @@ from functools import cache, partial
 from zrun.formats.checkpoint.catalog import Catalog
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import PER_RANK, ShardMetadata, build_catalog, condense
-from zrun.state.tensors.planner import Comparison, Judge, assign
+from zrun.state.tensors.judge import Judge
+from zrun.state.tensors.planner import Comparison, assign
 
 Digests = Callable[[list[list[int]]], Sequence[Mapping[int, str]]]
 """Given the indices of each part's shards that others hold too, returns their digests. Called on all ranks."""

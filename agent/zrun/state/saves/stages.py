@@ -4,6 +4,7 @@ The second section keeps a resumed pipeline exact. Each stage of torch's runs an
 infer shapes, which may draw random numbers and update buffers. An uninterrupted run would not repeat it.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -18,17 +19,25 @@ from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.mesh import pipeline_stages, state_axes
 
 STRATEGY: Final = "pipeline"
+_EXTRA: Final = "extra:"
+"""The prefix of modules that are saved beside the model, such as a moving average. They do not define a stage."""
 _SHAPE_INFERENCE: Final = "_PipelineStageBase._prepare_forward_infra"
 
 
 def find_stage(train_state: TrainState, data_rank: int, consensus: Consensus) -> tuple[int, int]:
     """Return this rank's stage and the number of stages. Collective."""
-    models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
+    models = [model for name, model in train_state.models.items() if not name.startswith(_EXTRA)]
     shapes = [
-        (name, shape) for name, (_, *shape) in train_state.parameter_shapes().items() if not name.startswith("extra:")
+        (name, shape)
+        for name, (_dtype, *shape) in train_state.parameter_shapes().items()
+        if not name.startswith(_EXTRA)
     ]
-    signature = sha([sorted(shapes), sorted({stage.stage_index for stage in pipeline_stages()})])[:16]
-    stages = number_stages(consensus.gather([data_rank, signature, sorted(set(map(min, state_axes(models))))]))
+    torch_stages = {stage.stage_index for stage in pipeline_stages()}
+    signature = sha([sorted(shapes), sorted(torch_stages)])[:16]
+    # An axis has the ranks over which DDP, FSDP or a DTensor spreads this rank's parameters. Its lowest stands for all.
+    peers = sorted({min(axis) for axis in state_axes(models)})
+
+    stages = number_stages(consensus.gather([data_rank, signature, peers]))
     return stages[consensus.rank], max(stages) + 1
 
 
@@ -49,16 +58,25 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
             rank = parent[rank]
         return rank
 
-    position: dict[int, int] = {}
-    first: dict[tuple[int, str], int] = {}
-    for rank, (replica, signature, peers) in enumerate(ranks):
-        position[replica] = position.get(replica, -1) + 1
-        for peer in (first.setdefault((position[replica], signature), rank), *peers):
-            low, high = sorted((root(rank), root(peer)))
-            parent[high] = low
+    def join(rank: int, other: int) -> None:
+        low, high = sorted((root(rank), root(other)))
+        parent[high] = low
 
-    numbers: dict[int, int] = {}
-    return [numbers.setdefault(root(rank), len(numbers)) for rank in range(len(ranks))]
+    ranks_seen: Counter[int] = Counter()
+    lowest_alike: dict[tuple[int, str], int] = {}
+    for rank, (replica, signature, peers) in enumerate(ranks):
+        position = ranks_seen[replica]
+        ranks_seen[replica] += 1
+        if (position, signature) in lowest_alike:
+            join(rank, lowest_alike[position, signature])
+        else:
+            lowest_alike[position, signature] = rank
+        for peer in peers:
+            join(rank, peer)
+
+    roots = [root(rank) for rank in range(len(ranks))]
+    numbers = {lowest: number for number, lowest in enumerate(sorted(set(roots)))}
+    return [numbers[lowest] for lowest in roots]
 
 
 # Shape inference after a resume
@@ -67,7 +85,8 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
 def isolate_shape_inference() -> None:
     """After a resume, undo the effects of the extra forward pass with which a stage starts its first step."""
     for stage in pipeline_stages():
-        if not getattr(stage, "args_recv_info", None) and (patches := acquire("pipeline-resume")):
+        knows_shapes = bool(getattr(stage, "args_recv_info", None))  # torch fills this in after the inference
+        if not knows_shapes and (patches := acquire("pipeline-resume")):
             patches.around(_SHAPE_INFERENCE, partial(_without_effects, patches, stage), on=stage)
 
 
@@ -78,6 +97,7 @@ def _without_effects(patches: Patches, stage: Any, original: Callable[..., Any],
     output = original(*args, **kwargs)
     rng.apply(generators)
     for name, buffer in stage.submod.named_buffers():
+        # A stride of 0 marks an expanded buffer, which cannot be written to.
         if name in before and before[name].shape == buffer.shape and 0 not in buffer.stride():
             buffer.data.copy_(before[name])  # through `data`, because a backward pass may follow
     return output

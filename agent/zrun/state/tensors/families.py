@@ -1,24 +1,19 @@
-"""Condenses the shards of all ranks, so that planning costs little more for thousands of tensors than for one. Pure.
+"""Groups tensors that are sharded alike, so that planning a save costs little more for thousands than for one. Pure.
 
-A model has many tensors of few shapes, and a rank holds the same part of all those of one shape. It therefore describes
-its shards as a *pattern*, which sorts the names into classes and is the same on most ranks, and one *place* per class.
-Tensors that share a class in every pattern form a *family*. They have the same holders, so one plan serves them all.
+Say that two ranks each hold half of `q` and `k`, both of shape [8, 4], and half of `bias`, of shape [8].
 
-A *unit* is one rank's shards of one family and class. Ranks compare their shards a unit at a time.
+1. Each rank sorts its shards into *classes*, whose members differ only in their names: {q, k} and {bias}. It sends
+   rank 0 the shapes and offsets once per class (`condense`).
+2. Rank 0 finds the *families*, which are the tensors that share a class on every rank (`find_families`). Here those are
+   {q, k} and {bias} again. If a third rank held `q` but not `k`, each would be a family of its own.
 
-For example, two ranks each hold half of `q` and `k`, both of shape [8, 4], and half of `bias`, of shape [8]:
-
-    pattern, on both ranks    q and k are in class 0, and bias is in class 1
-    places of rank 1          class 0 has offsets (4, 0) and size (4, 4); class 1 has offsets (4,) and size (4,)
-    families                  {k, q} and {bias}, each with two holders
-    units of rank 1           its halves of k and q; its half of bias
-
-The *catalog* is the table in a checkpoint that says which rank stores which piece of each tensor.
+One plan then serves a whole family. A rank's shards of one family and class, such as its halves of `q` and `k`, are
+called a *unit*.
 """
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from zrun.core.errors import CheckpointError
@@ -46,6 +41,16 @@ class ShardMetadata(NamedTuple):
         return math.prod(self.local) * ITEM_BYTES.get(self.dtype, 1)
 
 
+class Pattern(NamedTuple):
+    """A rank's classes without their offsets, so that it is the same on most ranks."""
+
+    names: list[str]
+    classes: list[int]
+    """The number of each name's class."""
+    kinds: list[tuple[str, Sizes, str]]
+    """The dtype, whole shape and tag of each class."""
+
+
 class Holder(NamedTuple):
     """One rank's shard of every tensor in a family. `unit` is the number of that unit among the rank's units."""
 
@@ -70,92 +75,109 @@ def describe_shard(shard: Shard) -> ShardMetadata:
     return ShardMetadata(shard.name, dtype, shard.shape, shard.offsets, tuple(shard.local.shape), shard.copies.value)
 
 
-def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
-    """Return one rank's pattern and places, as JSON.
+def condense(shards: Sequence[ShardMetadata]) -> tuple[Pattern, list[tuple[Sizes, Sizes]]]:
+    """Return one rank's pattern, and its *places*: the offsets and the local shape of each class."""
+    class_numbers: dict[tuple[Any, ...], int] = {}
+    pattern = Pattern(names=[], classes=[], kinds=[])
+    places = []
+    for shard in shards:
+        without_name = shard[1:]
+        if without_name not in class_numbers:
+            class_numbers[without_name] = len(class_numbers)
+            pattern.kinds.append((shard.dtype, shard.shape, shard.tag))
+            places.append((shard.offsets, shard.local))
+        pattern.names.append(shard.name)
+        pattern.classes.append(class_numbers[without_name])
+    return pattern, places
 
-    The pattern is [the shards' names, the class of each, the (dtype, shape, tag) of each class]. A place is the
-    (offsets, local shape) of a class.
-    """
-    classes: dict[tuple[Any, ...], int] = {}
-    # Shards are in one class if they agree in every field but the name.
-    class_numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
-    kinds = [(dtype, shape, tag) for dtype, shape, _, _, tag in classes]
-    return [[shard.name for shard in shards], class_numbers, kinds], [
-        (offsets, local) for _, _, offsets, local, _ in classes
-    ]
+
+@dataclass(eq=False, slots=True)
+class _RankGroup:
+    """The ranks with one pattern, such as those of a pipeline stage. They all number their units alike."""
+
+    pattern: Pattern
+    ranks: list[int] = field(default_factory=list)
+    units: dict[tuple[int, int], int] = field(default_factory=dict)
+    """The number of each unit, by the numbers of its family and its class."""
+
+    def add_unit(self, family_number: int, class_number: int) -> int:
+        """Give a unit the next free number, unless it has one, and return its number."""
+        return self.units.setdefault((family_number, class_number), len(self.units))
+
+    def holders(self, class_number: int, unit: int, places: Sequence[Any]) -> Iterator[Holder]:
+        dtype, sizes, tag = self.pattern.kinds[class_number]
+        shape = tuple(sizes)
+        for rank in self.ranks:
+            offsets, local = places[rank][class_number]
+            yield Holder(Piece(rank, tuple(offsets), tuple(local)), dtype, shape, tag, unit)
+
+    def unit_of_each_shard(self, family_numbers: dict[str, int]) -> list[int]:
+        shards = zip(self.pattern.names, self.pattern.classes, strict=True)
+        return [self.units[family_numbers[name], class_number] for name, class_number in shards]
+
+
+_Membership = tuple[_RankGroup, int]
+"""Says that these ranks hold a tensor, in the class of this number."""
 
 
 def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[Family], list[list[int]]]:
     """Return the families, and for each rank the unit of each of its shards.
 
-    Both arguments have one result of `condense` per rank. Patterns are grouped by identity, so equal ones should be one
-    object. Ranks differ in their patterns if they hold different tensors, as two pipeline stages do:
-
-        tensor    in pattern 0    in pattern 1    signature, the flattened (pattern, class) pairs
-        q, k      class 0         absent          [0, 0]
-        embed     class 1         class 0         [0, 1, 1, 0]
-
-    Equal signatures make a family. So the first stage has the units {k, q} and {embed}, and the second only {embed}.
+    The arguments have each rank's results of `condense`, as JSON. Equal patterns should be one object, because they are
+    grouped by identity.
     """
-    ranks_by_pattern: dict[int, list[int]] = {}
+    groups: dict[int, _RankGroup] = {}
     for rank, pattern in enumerate(patterns):
-        ranks_by_pattern.setdefault(id(pattern), []).append(rank)
-    rank_groups = list(ranks_by_pattern.values())
+        if id(pattern) not in groups:
+            groups[id(pattern)] = _RankGroup(Pattern(*pattern))
+        groups[id(pattern)].ranks.append(rank)
 
-    signatures: dict[str, list[int]] = {}
-    for pattern_number, group in enumerate(rank_groups):
-        shard_names, shard_classes, _ = patterns[group[0]]
-        for name, class_number in zip(shard_names, shard_classes, strict=True):
-            signatures.setdefault(name, []).extend((pattern_number, class_number))
-    names_by_signature: dict[tuple[int, ...], list[str]] = {}
-    for name in sorted(signatures):
-        names_by_signature.setdefault(tuple(signatures[name]), []).append(name)
-
-    # Each pair in a signature makes all ranks with that pattern holders of the family.
     families: list[Family] = []
-    # For each pattern, the number of each unit, by (family number, class number).
-    units: list[dict[tuple[int, int], int]] = [{} for _ in rank_groups]
-    for signature, members in names_by_signature.items():
+    for family_number, (memberships, names) in enumerate(_group_names(groups.values()).items()):
         holders: list[Holder] = []
-        for pattern_number, class_number in zip(signature[::2], signature[1::2], strict=True):
-            unit = units[pattern_number].setdefault((len(families), class_number), len(units[pattern_number]))
-            _, _, kinds = patterns[rank_groups[pattern_number][0]]
-            holders += _holders(rank_groups[pattern_number], kinds[class_number], places, class_number, unit)
-        families.append(Family(members, sorted(holders, key=lambda holder: holder.piece.rank)))
+        for group, class_number in memberships:
+            unit = group.add_unit(family_number, class_number)
+            holders += group.holders(class_number, unit, places)
+        families.append(Family(names, sorted(holders, key=lambda holder: holder.piece.rank)))
 
-    # Look up each shard's unit, once for all ranks with the same pattern.
-    family_of = {name: index for index, family in enumerate(families) for name in family.names}
-    by_pattern: dict[int, list[int]] = {}
-    for (pattern_id, group), pattern_units in zip(ranks_by_pattern.items(), units, strict=True):
-        shard_names, shard_classes, _ = patterns[group[0]]
-        by_pattern[pattern_id] = [
-            pattern_units[family_of[name], class_number]
-            for name, class_number in zip(shard_names, shard_classes, strict=True)
-        ]
-    return families, [by_pattern[id(pattern)] for pattern in patterns]
+    family_numbers = {name: number for number, family in enumerate(families) for name in family.names}
+    units = {pattern_id: group.unit_of_each_shard(family_numbers) for pattern_id, group in groups.items()}
+    return families, [units[id(pattern)] for pattern in patterns]
 
 
-def _holders(ranks: list[int], kind: Any, places: Sequence[Any], index: int, unit: int) -> Iterator[Holder]:
-    """Yield each rank as a holder of the class `index`, whose `kind` is (dtype, whole shape, tag)."""
-    dtype, sizes, tag = kind
-    shape = tuple(sizes)
-    for rank in ranks:
-        offsets, local = places[rank][index]
-        yield Holder(Piece(rank, tuple(offsets), tuple(local)), dtype, shape, tag, unit)
+def _group_names(groups: Iterable[_RankGroup]) -> dict[tuple[_Membership, ...], list[str]]:
+    """Return the sorted names of each family, by the memberships that they have in common."""
+    memberships: dict[str, list[_Membership]] = {}
+    for group in groups:
+        for name, class_number in zip(group.pattern.names, group.pattern.classes, strict=True):
+            memberships.setdefault(name, []).append((group, class_number))
+
+    names: dict[tuple[_Membership, ...], list[str]] = {}
+    for name in sorted(memberships):
+        names.setdefault(tuple(memberships[name]), []).append(name)
+    return names
 
 
 def build_catalog(patterns: Sequence[Any], places: Sequence[Any]) -> Catalog:
-    """The catalog of the shards that the ranks store. Raises CheckpointError if they contradict each other."""
+    """Return a checkpoint's table of which rank stores which piece of each tensor.
+
+    The arguments are as for `find_families`. Raises CheckpointError if the ranks contradict each other.
+    """
+    families, _ = find_families(patterns, places)
     shared: dict[str, Listing] = {}
     per_rank: dict[str, list[Listing]] = {}
     # A layout is a list of pieces, compressed into runs. Equal layouts are stored once, and referred to by number.
     layouts: dict[tuple[Run, ...], int] = {}
-    for family in find_families(patterns, places)[0]:
+    for family in families:
         pieces_by_kind: dict[tuple[str, str, Sizes], list[Piece]] = {}
         for holder in family.holders:
             pieces_by_kind.setdefault((holder.tag, holder.dtype, holder.shape), []).append(holder.piece)
+
         for (tag, dtype, shape), pieces in pieces_by_kind.items():
-            listing = Listing(dtype, list(shape), layouts.setdefault(tuple(find_runs(pieces)), len(layouts)))
+            layout = tuple(find_runs(pieces))
+            if layout not in layouts:
+                layouts[layout] = len(layouts)
+            listing = Listing(dtype, list(shape), layouts[layout])
             for name in family.names:
                 if tag == PER_RANK:
                     per_rank.setdefault(name, []).append(listing)

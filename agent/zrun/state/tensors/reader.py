@@ -14,7 +14,7 @@ frozen weights, or from the base model's files.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
@@ -80,13 +80,8 @@ class CheckpointReader:
         """Where the model is that this state is loaded into. See `placement`."""
         self._open_folder: OpenFolder | None = None
         """The checkpoint's folder, which is open inside the `with` block."""
-
-        # Values are the state that is not tensors. HOLDERS lists the ranks for each value that only some ranks had.
-        values_by_rank: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
-        holders: Mapping[str, list[int]] = manifest.values.get(HOLDERS, {}) if self.same_world else {}
-        hidden = {RANKS, HOLDERS, *(key for key, ranks in holders.items() if rank not in ranks)}
-        shared = {key: value for key, value in manifest.values.items() if key not in hidden}
-        self.values: dict[str, Any] = shared | dict(values_by_rank.get(str(rank), {}) if self.same_world else {})
+        self.values = _values_of_rank(manifest, rank) if self.same_world else _shared_values(manifest)
+        """The state that is not tensors."""
 
     @cached_property
     def model_files(self) -> ModelFiles:
@@ -144,10 +139,7 @@ class CheckpointReader:
 
     def start_fill(self, shard: Shard) -> None:
         """Like `fill`, but the shard is undefined until `finish`, so that several shards are read at once."""
-        name = self._stored_name(shard.name)
-        if name != shard.name and shard.bytes and self.has(shard.name) and not self._has_part(name, shard):
-            # The per-rank copy is of another of this rank's shards of the tensor. This shard has the shared name.
-            name = shard.name
+        name = self._stored_name_of_shard(shard)
         entry = self.manifest.tensors[name]
         if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
             raise CheckpointError(
@@ -180,6 +172,14 @@ class CheckpointReader:
             raise CheckpointError(f"{name} is not in the checkpoint")
         return name
 
+    def _stored_name_of_shard(self, shard: Shard) -> str:
+        """Like `_stored_name`. But a rank may have several shards of a tensor, and its own copy of only some."""
+        name = self._stored_name(shard.name)
+        has_both_names = name != shard.name and self.has(shard.name)
+        if has_both_names and shard.bytes and not self._has_part(name, shard):
+            return shard.name
+        return name
+
     def _entry(self, name: str) -> TensorEntry:
         return self.manifest.tensors[self._stored_name(name)]
 
@@ -201,12 +201,15 @@ class CheckpointReader:
         return [self._locate(name, piece) for piece in pieces]
 
     def _locate(self, name: str, piece: Piece) -> Chunk:
+        """Look up the byte range of a piece in the index of its rank's file."""
         if piece.rank not in self._indexes:
             rank_file = self._file_of.get(piece.rank)
-            self._indexes[piece.rank] = (
-                (rank_file.path, rank_file.read_index(self._file(rank_file.path))) if rank_file else ("", {})
-            )
-        return find_chunk(*self._indexes[piece.rank], name, piece)
+            if rank_file is None:
+                self._indexes[piece.rank] = "", {}  # `find_chunk` then raises
+            else:
+                self._indexes[piece.rank] = rank_file.path, rank_file.read_index(self._file(rank_file.path))
+        file_name, index = self._indexes[piece.rank]
+        return find_chunk(file_name, index, name, piece)
 
     @cached_property
     def _file_of(self) -> dict[int, ShardFile]:
@@ -265,6 +268,20 @@ class CheckpointReader:
         """Open a file, which is closed when the reader exits."""
         assert self._open_folder is not None, "outside its `with`"
         return self._open_folder.open(check_file_name(name))
+
+
+def _shared_values(manifest: Manifest) -> dict[str, Any]:
+    return {key: value for key, value in manifest.values.items() if key not in {RANKS, HOLDERS}}
+
+
+def _values_of_rank(manifest: Manifest, rank: int) -> dict[str, Any]:
+    """Return the shared values without those that only other ranks had, and with this rank's overrides."""
+    values = _shared_values(manifest)
+    for key, holders in manifest.values.get(HOLDERS, {}).items():
+        if rank not in holders:
+            values.pop(key, None)
+    values.update(manifest.values.get(RANKS, {}).get(str(rank), {}))
+    return values
 
 
 def describe_sources(folder: StoragePath, manifest: Manifest) -> str:

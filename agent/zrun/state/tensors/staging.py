@@ -6,7 +6,7 @@ The buffers are reused, so only the first save pays for page faults. For a GPU, 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -51,6 +51,13 @@ def copy_threads(cores: int) -> int:
     return max(1, min(_MAX_THREADS, cores))
 
 
+class _ShardId(NamedTuple):
+    """Identifies a shard from one copy to the next."""
+
+    key: str
+    size: int
+
+
 class StagingBuffers:
     """Reusable host buffers, filled by up to `cores` threads. Each copy overwrites the previous one."""
 
@@ -60,10 +67,10 @@ class StagingBuffers:
         self._copy_count = 0
         """How often the buffers have been filled. They are pinned once this exceeds `_unpinned_copies`."""
         self._unpinned: list[torch.Tensor] = []
-        self._slots: dict[tuple[str, int], torch.Tensor] = {}
-        """The range of a buffer that belongs to each shard, by the shard's key and size in bytes."""
-        self._buffers: list[HostBuffer] = []
+        self._pinned: list[HostBuffer] = []
         """The buffers that have moved here from `_unpinned`. Creating a HostBuffer pins its memory for a GPU."""
+        self._ranges: dict[_ShardId, torch.Tensor] = {}
+        """The bytes of a buffer that belong to each shard."""
         self.bytes = 0
         """The amount of host memory allocated."""
 
@@ -86,45 +93,48 @@ class StagingBuffers:
 
     def release(self) -> None:
         """Free the buffers."""
-        self._slots = {}
+        self._ranges = {}
         self._unpinned = []
-        self._buffers = []
+        self._pinned = []
         self._copy_count = 0
         self.bytes = 0
         allowance.report_staged(0)
 
     def _host_tensors(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         """Return a host tensor for each shard. Buffers are reused, unless they are over twice as large as needed."""
-        wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
-        if self.bytes > 2 * sum(aligned(size) for _, size in wanted.values()):
+        shard_ids = {index: _ShardId(shard.key, shard.bytes) for index, shard in shards.items() if shard.bytes}
+        if self.bytes > 2 * sum(aligned(shard_id.size) for shard_id in shard_ids.values()):
             self.release()
 
-        # The shards that have no range yet share one new buffer. A slot is (the shard's key, its size in bytes).
-        missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
-        size = sum(aligned(size) for _, size in missing)
-        if size:
-            new_buffer = allocate_host(size)
-            self._unpinned.append(new_buffer)
+        new_ids = [shard_id for shard_id in dict.fromkeys(shard_ids.values()) if shard_id not in self._ranges]
+        if new_ids:
+            self._add_buffer(new_ids)
 
         self._copy_count += 1
         while self._unpinned and self._copy_count > self._unpinned_copies:
-            self._buffers.append(
-                HostBuffer(self._unpinned.pop(), accelerators(shard.local for shard in shards.values()))
-            )
-
-        offset = 0
-        for slot in missing:
-            self._slots[slot] = new_buffer[offset : offset + slot[1]]
-            offset += aligned(slot[1])
-        self.bytes += size
+            devices = accelerators(shard.local for shard in shards.values())
+            self._pinned.append(HostBuffer(self._unpinned.pop(), devices))
         allowance.report_staged(self.bytes)
 
-        return {
-            key: self._slots[wanted[key]].view(shard.local.dtype).view(shard.local.shape)
-            if key in wanted
-            else torch.empty(shard.local.shape, dtype=shard.local.dtype, device="cpu")
-            for key, shard in shards.items()
-        }
+        tensors = {}
+        for index, shard in shards.items():
+            if index in shard_ids:
+                tensors[index] = self._ranges[shard_ids[index]].view(shard.local.dtype).view(shard.local.shape)
+            else:  # it has no elements
+                tensors[index] = torch.empty(shard.local.shape, dtype=shard.local.dtype, device="cpu")
+        return tensors
+
+    def _add_buffer(self, shard_ids: list[_ShardId]) -> None:
+        """Allocate one buffer, and divide it among these shards."""
+        size = sum(aligned(shard_id.size) for shard_id in shard_ids)
+        buffer = allocate_host(size)
+        self._unpinned.append(buffer)
+        self.bytes += size
+
+        offset = 0
+        for shard_id in shard_ids:
+            self._ranges[shard_id] = buffer[offset : offset + shard_id.size]
+            offset += aligned(shard_id.size)
 
 
 def copy_pairs(pairs: Sequence[Pair], threads: int) -> None:
@@ -132,10 +142,10 @@ def copy_pairs(pairs: Sequence[Pair], threads: int) -> None:
 
     Device copies are issued by the calling thread, because the current stream is per thread.
     """
-    on_device = [pair for pair in pairs if not pair[1].is_cpu]
+    on_device = [(target, source) for target, source in pairs if not source.is_cpu]
     for target, source in on_device:
         copy_to_host(target, source)
-    _copy_on_host([pair for pair in pairs if pair[1].is_cpu], threads)
+    _copy_on_host([(target, source) for target, source in pairs if source.is_cpu], threads)
     synchronize(accelerators(source for _, source in on_device))
 
 

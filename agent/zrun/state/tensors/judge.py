@@ -1,0 +1,154 @@
+"""Finds out, on rank 0, which ranks hold equal shards, so that a save stores those only once. Pure.
+
+Comparing thousands of tensors one by one would take large messages. So tensors that are sharded alike form a *family*,
+and a rank first sends a single digest for all its shards of a family, which are called a *unit*. It sends one for each
+shard only if that digest differs from another rank's. zrun.state.components.comparison carries the messages.
+
+Buffers that DDP broadcasts have the tag Replication.FIRST. They are not compared, because the lowest rank's count.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from zrun.formats.checkpoint.catalog import pack_ranks
+from zrun.state.tensors.families import Family, Holder, find_families
+from zrun.watch.objects.shards import Replication
+
+PackedRanks = list[list[int]]
+"""Ranks as [start, stop, step] ranges."""
+
+
+class Role(IntEnum):
+    """How a rank's shard is stored."""
+
+    COMMON = 0
+    """It equals the lowest holder's. One of the ranks with that content writes it for all."""
+    OWN = 1
+    """It differs, so the rank writes it under a name of its own."""
+    DROPPED = 2
+    """It is a broadcast buffer that a lower rank writes."""
+
+
+class Verdict(NamedTuple):
+    """What a rank is told about one of its shards. It arrives there as a JSON list."""
+
+    role: Role
+    equal: PackedRanks
+    """The ranks with the same content, including this one."""
+    groups: list[PackedRanks]
+    """All holders, grouped by content. Only the lowest holder gets them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Replicas:
+    """The ranks that hold the same piece of a family's tensors, lowest first. Each holder names its rank's unit."""
+
+    holders: list[Holder]
+    tensor_count: int
+    has_common_form: bool
+    """Whether their dtype and whole shape are those of the family's lowest rank. If not, each stores its own copy."""
+
+
+class Judge:
+    """Leads one comparison. Call `shared`, `disputed` and `verdicts` in this order.
+
+    All arguments and results have one item per rank. `patterns` and `places` are the names and offsets of its shards,
+    and `units` tells it the number of each shard's unit. As keys in JSON, those numbers come back as strings.
+    """
+
+    def __init__(self, patterns: Sequence[Any], places: Sequence[Any]) -> None:
+        families, self.units = find_families(patterns, places)
+        self._replicas = [replicas for family in families for replicas in _find_replicas(family)]
+        self._disputed: set[int] = set()
+        """The indices in `_replicas` of those whose digests differ."""
+
+    def shared(self) -> list[list[int]]:
+        """Return the units that other ranks hold too."""
+        return self._units_of(replicas for replicas in self._replicas if len(replicas.holders) > 1)
+
+    def disputed(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
+        """Given one digest for each shared unit, return the units that differ between their holders."""
+        self._disputed = set()
+        for index, replicas in enumerate(self._replicas):
+            distinct_digests = {digests[holder.piece.rank].get(str(holder.unit)) for holder in replicas.holders}
+            if len(distinct_digests) > 1:
+                self._disputed.add(index)
+        return self._units_of(self._replicas[index] for index in self._disputed)
+
+    def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[Verdict]]]:
+        """Given the digest of each shard in the disputed units, return the verdicts on all units.
+
+        A unit gets one verdict for each shard, or a single one that applies to all.
+        """
+        by_rank: list[dict[int, list[Verdict]]] = [{} for _ in self.units]
+        for index, replicas in enumerate(self._replicas):
+            if index in self._disputed:
+                by_tensor = _judge_each_tensor(replicas, digests)
+            else:
+                all_equal = [0] * len(replicas.holders)
+                by_tensor = [_judge(replicas, all_equal)]
+
+            for position, holder in enumerate(replicas.holders):
+                by_rank[holder.piece.rank][holder.unit] = [by_holder[position] for by_holder in by_tensor]
+        return by_rank
+
+    def _units_of(self, chosen: Iterable[_Replicas]) -> list[list[int]]:
+        by_rank: list[list[int]] = [[] for _ in self.units]
+        for replicas in chosen:
+            for holder in replicas.holders:
+                if holder.tag != Replication.FIRST:
+                    by_rank[holder.piece.rank].append(holder.unit)
+        return by_rank
+
+
+def _find_replicas(family: Family) -> list[_Replicas]:
+    by_piece: dict[tuple[Any, ...], list[Holder]] = {}
+    for holder in family.holders:
+        by_piece.setdefault((holder.dtype, holder.shape, holder.piece.offsets, holder.piece.shape), []).append(holder)
+
+    lowest = family.holders[0]
+    return [
+        _Replicas(holders, len(family.names), has_common_form=(dtype, shape) == (lowest.dtype, lowest.shape))
+        for (dtype, shape, _, _), holders in by_piece.items()
+    ]
+
+
+def _judge_each_tensor(replicas: _Replicas, digests: Sequence[Mapping[str, list[str]]]) -> list[list[Verdict]]:
+    """Return the holders' verdicts for each tensor, or only once if they are the same for all tensors."""
+    not_compared = [""] * replicas.tensor_count
+    by_holder = [digests[holder.piece.rank].get(str(holder.unit), not_compared) for holder in replicas.holders]
+    contents_by_tensor = [_number_contents(tensor_digests) for tensor_digests in zip(*by_holder, strict=True)]
+
+    verdicts = {contents: _judge(replicas, contents) for contents in set(contents_by_tensor)}
+    if len(verdicts) == 1:
+        return list(verdicts.values())
+    return [verdicts[contents] for contents in contents_by_tensor]
+
+
+def _number_contents(digests: Sequence[str]) -> tuple[int, ...]:
+    """Number the digests as they first appear: ("a", "a", "b") becomes (0, 0, 1)."""
+    numbers = {digest: number for number, digest in enumerate(dict.fromkeys(digests))}
+    return tuple(numbers[digest] for digest in digests)
+
+
+def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[Verdict]:
+    """Return each holder's verdict on one tensor. `contents` is equal for equal shards, and 0 for the lowest's."""
+    ranks_by_content: dict[int, list[int]] = {}
+    for holder, content in zip(replicas.holders, contents, strict=True):
+        if holder.tag != Replication.FIRST:
+            ranks_by_content.setdefault(content, []).append(holder.piece.rank)
+    packed = {content: pack_ranks(ranks) for content, ranks in ranks_by_content.items()}
+
+    verdicts: list[Verdict] = []
+    for holder, content in zip(replicas.holders, contents, strict=True):
+        role = Role.COMMON if content == 0 and replicas.has_common_form else Role.OWN
+        is_lowest = holder is replicas.holders[0]
+        if holder.tag == Replication.FIRST:
+            if role is Role.COMMON and not is_lowest:
+                role = Role.DROPPED
+            verdicts.append(Verdict(role, equal=pack_ranks([holder.piece.rank]), groups=[]))
+        else:
+            verdicts.append(Verdict(role, equal=packed[content], groups=list(packed.values()) if is_lowest else []))
+    return verdicts
