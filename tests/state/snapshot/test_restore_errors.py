@@ -8,7 +8,7 @@ from tests.support.state.snapshot_node import Node, weights
 from zrun.core.errors import LoadError, UnreadableError
 from zrun.core.storage import reads
 from zrun.state.components.train_state import TrainState
-from zrun.state.snapshot import restore
+from zrun.state.snapshot import choice, restore
 from zrun.watch.rank.consensus import Consensus
 
 
@@ -16,7 +16,7 @@ from zrun.watch.rank.consensus import Consensus
     ("owner", "name", "error", "ending"),
     [
         (TrainState, "load", RuntimeError("CUDA error: unspecified launch failure"), LoadError),
-        (restore, "claims", OSError(errno.EIO, "Input/output error"), UnreadableError),
+        (choice, "claims", OSError(errno.EIO, "Input/output error"), UnreadableError),
     ],
 )
 def test_it_is_retried_once_and_then_ends_the_attempt(tmp_path, monkeypatch, owner, name, error, ending):

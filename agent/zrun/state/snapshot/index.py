@@ -214,7 +214,9 @@ def _manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_size:
     digests: dict[Place, str] = {}
     for rank in sorted(by_rank):
         for place, shard in by_rank[rank].by_place.items():
-            entry = tensors.get(shard.name) or tensors.setdefault(shard.name, TensorEntry(shard.dtype, shard.shape, []))
+            if shard.name not in tensors:
+                tensors[shard.name] = TensorEntry(shard.dtype, shard.shape, [])
+            entry = tensors[shard.name]
             has_other_form = (entry.dtype, entry.shape) != (shard.dtype, shard.shape)
             has_other_content = digests.get(place, shard.digest) != shard.digest
             if has_other_form or has_other_content:

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zrun.core.errors import CheckpointError, describe_error
 from zrun.core.storage.protocol import OpenFile
@@ -27,20 +27,28 @@ from zrun.state.components.merged_values import collect_values
 from zrun.state.parts import Parts
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header
+from zrun.state.tensors.families import ShardMetadata
 from zrun.state.tensors.frozen_sources import ModelFiles
-from zrun.state.tensors.planner import FEW_WRITERS
+from zrun.state.tensors.planner import FEW_WRITERS, Comparison
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.consensus import Consensus
 
-Copies = dict[int, tuple[str, str]]
-"""For each rank, the name and the checksum of its slot."""
+
+class _ListedSlot(NamedTuple):
+    """What a node says about one of its slots. It travels as a JSON list."""
+
+    rank: int
+    file: str
+    checksum: str
+    is_sparse: bool
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
-    """List this node's files of a snapshot as JSON. Each of the "slots" is [rank, file, checksum, is sparse]."""
+    """List this node's slots of a snapshot as JSON."""
     slots = [
-        [rank, slot.file, slot.seal, (key, rank) in memory.sparse] for rank, slot in memory.by_rank.get(key, {}).items()
+        _ListedSlot(rank, slot.file, slot.seal, is_sparse=(key, rank) in memory.sparse)
+        for rank, slot in memory.by_rank.get(key, {}).items()
     ]
     return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots}
 
@@ -53,19 +61,18 @@ def merge_nodes(
     Of several slots for one rank, a complete one is preferred to a sparse one, and then one on this node, `here`.
     `memory` is this node's own index.
     """
-    slots: Copies = {}
+    slots: dict[int, _ListedSlot] = {}
     merged = SnapshotIndex(files=memory.files)
-    for node in sorted(filter(None, nodes), key=lambda listing: listing["node"] != here):
-        suffix = "" if node["node"] == here else f"@{node['node']}"
-        if node["slots"]:
-            merged.worlds[key] = node["world"]
-        for rank, file, seal, sparse in node["slots"]:
-            if rank not in slots or ((key, rank) in merged.sparse and not sparse):
-                slots[rank] = file + suffix, seal
-                if sparse:
-                    merged.sparse.add((key, rank))
-                else:
-                    merged.sparse.discard((key, rank))
+    this_node_first = sorted(filter(None, nodes), key=lambda listing: listing["node"] != here)
+    for listing in this_node_first:
+        suffix = "" if listing["node"] == here else f"@{listing['node']}"
+        if listing["slots"]:
+            merged.worlds[key] = listing["world"]
+        for rank, file, checksum, is_sparse in listing["slots"]:
+            if rank not in slots or (slots[rank].is_sparse and not is_sparse):
+                slots[rank] = _ListedSlot(rank, file + suffix, checksum, is_sparse)
+
+    merged.sparse = {(key, slot.rank) for slot in slots.values() if slot.is_sparse}
     merged.by_rank[key] = _LazySlots(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
 
@@ -73,26 +80,28 @@ def merge_nodes(
 class _LazySlots(Mapping[int, RankSnapshot]):
     """Reads a rank's file when it is first looked up, unless it is a `local` one. Raises OSError or CheckpointError."""
 
-    def __init__(self, copies: Copies, paths: Mapping[str, str], local: Mapping[int, RankSnapshot]) -> None:
-        self._copies = copies
+    def __init__(
+        self, slots: dict[int, _ListedSlot], paths: Mapping[str, str], local: Mapping[int, RankSnapshot]
+    ) -> None:
+        self._slots = slots
         self._paths = paths
-        self._parts = {rank: part for rank, part in local.items() if rank in copies and "@" not in copies[rank][0]}
+        self._parts = {rank: part for rank, part in local.items() if rank in slots and "@" not in slots[rank].file}
 
     def __getitem__(self, rank: int) -> RankSnapshot:
         if rank not in self._parts:
-            name, checksum = self._copies[rank]
+            _, name, checksum, _ = self._slots[rank]
             with SnapshotFiles(self._paths) as files:
                 self._parts[rank] = RankSnapshot.of(read_header(files.open(name), name, checksum), name, checksum)
         return self._parts[rank]
 
     def __contains__(self, rank: object) -> bool:
-        return rank in self._copies
+        return rank in self._slots
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._copies)
+        return iter(self._slots)
 
     def __len__(self) -> int:
-        return len(self._copies)
+        return len(self._slots)
 
 
 @dataclass(frozen=True)
@@ -118,14 +127,8 @@ class GatheredSnapshot:
 def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex) -> GatheredSnapshot | str:
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete.
 
-    It plans as a save does, but writes nothing. Say that 2 ranks restore a snapshot of 4 old ranks:
-
-    1. Rank 0 reads the headers of old ranks 0 and 2, and rank 1 those of 1 and 3. These are its `parts.own`, and the
-       lists below have one item for each.
-    2. `compare_parts` picks one old rank among those with equal shards. A plan's `writes` maps the index of each shard
-       for which that old rank was picked to its name in the manifest.
-    3. The `collect_` functions send those shards' metadata, and the state that is not tensors, to rank 0.
-    4. `announce` runs its function on rank 0 alone, and gives the resulting manifest to all.
+    The ranks divide the old ranks among them. If 2 ranks restore a snapshot of 4, rank 0 reads the headers of old ranks
+    0 and 2, which are its `parts.own`. They then plan as for a save, but write nothing.
     """
     if key not in index.worlds:
         return "no node holds it"
@@ -146,33 +149,37 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
 
     try:
         plans = compare_parts(parts, metadata_by_part, lambda _: digests, FEW_WRITERS)
-        picked_shards = [
-            [
-                shard_metadata
-                for index, name in plan.writes.items()
-                if (shard_metadata := stored_as(shards[index], name))
-            ]
-            for shards, plan in zip(metadata_by_part, plans, strict=True)
-        ]
-        get_catalog = collect_catalog(parts, picked_shards)
-        get_values = collect_values(parts, values, base_manifest.strategy if base_manifest else "")
-        manifest_json = parts.announce(
-            lambda: (
-                base_manifest
-                and replace(base_manifest, values=get_values(), catalog=get_catalog(), format=FORMAT).to_json()
-            )
-        )
+        picked = [_picked_shards(shards, plan) for shards, plan in zip(metadata_by_part, plans, strict=True)]
+        manifest_json = _complete_manifest(parts, base_manifest, picked, values)
     except CheckpointError as error:
         return str(error)
     return GatheredSnapshot(key, Manifest.from_json(manifest_json, rank=consensus.rank), index, own_parts)
 
 
+def _picked_shards(shards: Sequence[ShardMetadata], plan: Comparison) -> list[ShardMetadata]:
+    """Return the shards for which the plan has picked this old rank among those with equal ones, except empty ones."""
+    listed = (stored_as(shards[index], name) for index, name in plan.writes.items())
+    return [shard for shard in listed if shard is not None]
+
+
+def _complete_manifest(
+    parts: Parts, base: Manifest | None, shards: list[list[ShardMetadata]], values: list[Any]
+) -> Any:
+    """Have rank 0 add all parts' shards and non-tensor `values` to its `base`. Return that as JSON on every rank."""
+    get_catalog = collect_catalog(parts, shards)
+    get_values = collect_values(parts, values, base.strategy if base else "")
+
+    def build_on_rank_zero() -> Any:
+        assert base is not None
+        return replace(base, values=get_values(), catalog=get_catalog(), format=FORMAT).to_json()
+
+    return parts.announce(build_on_rank_zero)
+
+
 class SnapshotReader(CheckpointReader):
     """Reads a snapshot from local and remote memory for one rank.
 
-    The base class does the reading, and all members below override its own. It calls `_hold` on entering `with`. For
-    each wanted shard, it asks `_chunks` for the stored byte ranges, and `_opened` for their files. Its own `_chunks`
-    looks up the pieces in the catalog, and calls `_locate` to turn each into a byte range.
+    The base class does the reading. These overrides tell it where the files and the *chunks*, or byte ranges, are.
     """
 
     def __init__(self, snapshot: AssembledSnapshot | GatheredSnapshot, rank: int, world_size: int) -> None:
@@ -207,6 +214,7 @@ class SnapshotReader(CheckpointReader):
         return super()._chunks(name, shard)
 
     def _locate(self, name: str, piece: Piece) -> Chunk:
+        """Return the chunk for a piece that the base class has found in the catalog."""
         assert isinstance(self._snapshot, GatheredSnapshot)
         catalog = self.manifest.catalog
         tensor_name = name if catalog is not None and name in catalog.shared else without_rank(name)

@@ -1,13 +1,12 @@
 """Decides which frozen shards are omitted when a snapshot is written to disk, after the ranks have gone.
 
-What the snapshot omits stays omitted. For the rest, the ranks only name the candidates. Each one's content id is
-computed from the snapshot's own bytes, and the shard is omitted only if that content can be had now: from the store, or
-from the base model's files. A rank's comparison with those files counts as long as they have not changed. Otherwise the
-writer compares.
+A checkpoint need not hold weights that training does not change, such as the base model under LoRA. It can list just a
+shard's checksum, its *content id*, if that content is in the base model's files, or in the *store*, the folder in which
+zrun keeps frozen weights once for all checkpoints.
 
-A *content id* is a shard's checksum. The *store* is the folder in which zrun keeps frozen weights once for all
-checkpoints. Each rank has left a *note* with the `names` of its frozen tensors, the size and time of the base model's
-`files`, and the content ids that it has `found` in them.
+Each rank has left a *note* with the `names` of its frozen tensors, the size and time of the base model's `files`, and
+the content ids that it has `found` in them. The names only select candidates, whose ids are then computed from the
+snapshot's own bytes. What the snapshot itself omits stays omitted.
 """
 
 from collections.abc import Sequence
@@ -27,14 +26,19 @@ class Omission:
 
     def __init__(self, notes: Sequence[FrozenNote], store: Path | None) -> None:
         self._names = {name for note in notes for name in note["names"]}
-        now = stamp_files({path for note in notes for path in note["files"]})
-        self.files = ModelFiles(sorted(now))
-        self._stored = StoredShards(store, 0)
-        current = [note for note in notes if note["files"] and note["files"].items() <= now.items()]
-        self._in_files = {content_id for note in current for content_id in note["found"]}
+        stamps = stamp_files({path for note in notes for path in note["files"]})
+        self.files = ModelFiles(sorted(stamps))
+        self._stored = StoredShards(store, rank=0)
+
+        self._in_files: set[str] = set()
+        """The content ids that a rank has found in files that have not changed since."""
+        for note in notes:
+            is_unchanged = all(stamps.get(path) == stamp for path, stamp in note["files"].items())
+            if note["files"] and is_unchanged:
+                self._in_files.update(note["found"])
 
     def applies_to(self, shard: StoredShard) -> bool:
-        """Whether the shard is a candidate."""
+        """Whether the shard is a candidate: it is frozen, is no scalar, and has bytes in the snapshot."""
         return shard.name in self._names and bool(shard.local) and shard.end > shard.start
 
     def content_id(self, shard: StoredShard, source: OpenFile) -> str | None:

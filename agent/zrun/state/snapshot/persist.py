@@ -2,6 +2,9 @@
 
 Usage: python -m zrun.state.snapshot.persist NODE_RANK [STATUS_FILE]
 
+A *draft* is the folder of the unfinished checkpoint. Its *layout* says which ranks have a file, and has an id by which
+writers see that they write the same thing. A *receipt* in the draft says that one rank's file is complete.
+
 Each node's agent starts one such writer. It runs in the ranks' environment, and runs none of the script's code. The
 writers have no leader and no rendezvous, because any of them may be missing:
 
@@ -11,9 +14,6 @@ writers have no leader and no rendezvous, because any of them may be missing:
 
 The agent shows STATUS_FILE to the other nodes for as long as the writer lives. A writer that is alone writes all.
 No other checkpoint is deleted. The last line of the output is the result, as JSON.
-
-A *draft* is the folder of the unfinished checkpoint. Its *layout* says which ranks have a file, and has an id by which
-writers see that they write the same thing. A *receipt* in the draft says that one rank's file is complete.
 """
 
 import json
@@ -52,6 +52,55 @@ _RETRY_PAUSES: Final = (1, 4, 15)
 _FILES_AT_ONCE: Final = 4
 _PAUSE_PER_NODE_S: Final = 0.05
 """Waiting writers ask every agent, and list the draft. The more there are, the less often each does."""
+
+
+def main() -> None:
+    started_at = time.monotonic()
+    directory = parse_location(env.get(env.CHECKPOINT_DIR))
+    status = Path(sys.argv[2]) if sys.argv[2:] else None
+    try:
+        result = persist_newest(directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status)
+    except OSError as error:
+        result = {"error": str(explain_error(error, directory))}
+    except CheckpointError as error:
+        result = {"error": str(error)}
+    print(json.dumps(result | {"seconds": time.monotonic() - started_at}))
+
+
+def persist_newest(
+    directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None = None
+) -> dict[str, Any]:
+    """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
+
+    Returns the new checkpoint's attempt, step, batch, path and bytes, whoever has committed it, or {} without one.
+
+    Raises:
+        CheckpointError: If newer snapshots exist and none is usable, or the directory has a new owner.
+        OSError: If the checkpoint cannot be written.
+
+    """
+    unshared_run_dir = env.get(env.UNSHARED_RUN_DIR)
+    if unshared_run_dir and str(directory).startswith(unshared_run_dir):
+        raise CheckpointError("only the first node has the checkpoint directory")
+
+    find_newest = partial(_find_newest, directory, job)
+    previous = reads.retry(find_newest)
+    NodeWriter(directory, job, name, node_rank, status).run()
+    newest = reads.retry(find_newest)
+    if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
+        return {}
+
+    with suppress(OSError, CheckpointError):
+        _check_fence(directory, job)  # a later attempt may be filling the store
+        frozen_store.remove_unused(directory)
+    manifest = newest.manifest
+    return {
+        "attempt": manifest.attempt,
+        "step": manifest.step,
+        "batch": manifest.batch or "",
+        "path": str(newest.path),
+        "bytes": manifest.bytes,
+    }
 
 
 class _PeerMissingError(CheckpointError):
@@ -219,55 +268,6 @@ def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
         if checkpoint.state == "complete" and checkpoint.manifest is not None and checkpoint.manifest.job == job:
             return checkpoint
     return None
-
-
-def persist_newest(
-    directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None = None
-) -> dict[str, Any]:
-    """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
-
-    Returns the new checkpoint's attempt, step, batch, path and bytes, whoever has committed it, or {} without one.
-
-    Raises:
-        CheckpointError: If newer snapshots exist and none is usable, or the directory has a new owner.
-        OSError: If the checkpoint cannot be written.
-
-    """
-    unshared_run_dir = env.get(env.UNSHARED_RUN_DIR)
-    if unshared_run_dir and str(directory).startswith(unshared_run_dir):
-        raise CheckpointError("only the first node has the checkpoint directory")
-
-    find_newest = partial(_find_newest, directory, job)
-    previous = reads.retry(find_newest)
-    NodeWriter(directory, job, name, node_rank, status).run()
-    newest = reads.retry(find_newest)
-    if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
-        return {}
-
-    with suppress(OSError, CheckpointError):
-        _check_fence(directory, job)  # a later attempt may be filling the store
-        frozen_store.remove_unused(directory)
-    manifest = newest.manifest
-    return {
-        "attempt": manifest.attempt,
-        "step": manifest.step,
-        "batch": manifest.batch or "",
-        "path": str(newest.path),
-        "bytes": manifest.bytes,
-    }
-
-
-def main() -> None:
-    started_at = time.monotonic()
-    directory = parse_location(env.get(env.CHECKPOINT_DIR))
-    status = Path(sys.argv[2]) if sys.argv[2:] else None
-    try:
-        result = persist_newest(directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status)
-    except OSError as error:
-        result = {"error": str(explain_error(error, directory))}
-    except CheckpointError as error:
-        result = {"error": str(error)}
-    print(json.dumps(result | {"seconds": time.monotonic() - started_at}))
 
 
 if __name__ == "__main__":

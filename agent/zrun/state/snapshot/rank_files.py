@@ -27,7 +27,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import NewFile, read_blocks
 from zrun.formats.checkpoint import digest as digests
 from zrun.formats.checkpoint import frozen_store
-from zrun.formats.checkpoint.catalog import Catalog
+from zrun.formats.checkpoint.catalog import Catalog, Piece
 from zrun.formats.checkpoint.drafts import Layout, Receipt
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import (
@@ -102,12 +102,21 @@ def _stored_shards(snapshot: GatheredSnapshot) -> dict[int, _Stored]:
     """Look up what the catalog expects in each rank's file."""
     assert snapshot.manifest.catalog is not None
     by_rank: dict[int, _Stored] = {}
-    for name, pieces_number, is_per_rank in _listings(snapshot.manifest.catalog):
-        for piece in snapshot.manifest.catalog.pieces(pieces_number):
-            shard = snapshot.part(piece.rank).by_place[name, piece.offsets, piece.shape]
-            stored_name = per_rank_name(name, piece.rank) if is_per_rank else name
-            by_rank.setdefault(piece.rank, []).append((stored_name, shard))
+    for name, stored_name, piece in _list_pieces(snapshot.manifest.catalog):
+        shard = snapshot.part(piece.rank).by_place[name, piece.offsets, piece.shape]
+        by_rank.setdefault(piece.rank, []).append((stored_name, shard))
     return by_rank
+
+
+def _list_pieces(catalog: Catalog) -> Iterator[tuple[str, str, Piece]]:
+    """Yield (the tensor's name, the name under which it is stored, piece) for every piece."""
+    for name, listing in catalog.shared.items():
+        for piece in catalog.pieces(listing.layout):
+            yield name, name, piece
+    for name, listings in catalog.per_rank.items():
+        for listing in listings:
+            for piece in catalog.pieces(listing.layout):
+                yield name, per_rank_name(name, piece.rank), piece
 
 
 def _mark_omitted(snapshot: GatheredSnapshot, stored: _Stored, omission: Omission) -> _Stored:
@@ -131,29 +140,13 @@ def _whole_bytes(shard: StoredShard) -> int:
     return math.prod(shard.local) * dtype_of(shard.dtype, shard.name).itemsize
 
 
-def _listings(catalog: Catalog) -> Iterator[tuple[str, int, bool]]:
-    """Yield each tensor's name, the catalog's number for its list of pieces, and whether it is stored per rank."""
-    for name, listing in catalog.shared.items():
-        yield name, listing.layout, False
-    for name, listings in catalog.per_rank.items():
-        for listing in listings:
-            yield name, listing.layout, True
-
-
 def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored: _Stored) -> ShardFile:
     """Write one rank's file, in the form that the rank itself would have given it."""
-    by_key: dict[str, tuple[str, StoredShard]] = {}
     omitted = [(name, shard) for name, shard in stored if _is_omitted(shard)]
-    for name, shard in (pair for pair in stored if not _is_omitted(pair[1])):
-        key = f"{name}@{shard.offsets}" if name in by_key else name  # a rank may store several parts of a tensor
-        by_key[key] = name, shard
-    entries = sort_entries(
-        Entry(key, shard.dtype, shard.local, shard.end - shard.start) for key, (_, shard) in by_key.items()
-    )
-    ordered = [by_key[entry.name] for entry in entries]
+    entries, ordered = _arrange([(name, shard) for name, shard in stored if not _is_omitted(shard)])
+    data_bytes = sum(entry.bytes for entry in entries)
 
     # The header states the size of the index, and the index states positions that follow the header.
-    data_bytes = sum(entry.bytes for entry in entries)
     # So the index is measured with positions of the most digits, and later padded to that size.
     index_bytes = len(_index(ordered, omitted, start=10**18))
     metadata = {"format": "pt", "step": str(snapshot.key.step)}
@@ -174,6 +167,19 @@ def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored
     header_digest = digests.digest(memoryview(header))
     index_digest = digests.digest(memoryview(index))
     return ShardFile(path.name, index_start + index_bytes, header_digest, rank, index_start, index_digest)
+
+
+def _arrange(stored: _Stored) -> tuple[list[Entry], _Stored]:
+    """Return the entries of the safetensors header and their shards, both in the order of the file."""
+    by_key: dict[str, tuple[str, StoredShard]] = {}
+    for name, shard in stored:
+        key = f"{name}@{shard.offsets}" if name in by_key else name  # a rank may store several parts of a tensor
+        by_key[key] = name, shard
+
+    entries = sort_entries(
+        Entry(key, shard.dtype, shard.local, shard.end - shard.start) for key, (_, shard) in by_key.items()
+    )
+    return entries, [by_key[entry.name] for entry in entries]
 
 
 def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:

@@ -8,7 +8,7 @@ Two slots alternate. The older one is overwritten only after every rank has seal
 survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
 
 A rank holds every shard that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
-The exception is a snapshot that omits frozen shards. Each has an empty span in the slot, and its content id as digest.
+The exception is a snapshot that omits frozen shards. Of those, the slot has only a checksum, the *content id*.
 """
 
 import threading
@@ -17,21 +17,20 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import torch
 
 from zrun.core.errors import describe_error
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.restart.models.checksums import pack_checksums
-from zrun.state.components.replicas import Comparison, Ranks
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.files import this_node
+from zrun.state.snapshot.share import SnapshotShare, find_share
 from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.collector import collector_paused
-from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread
 from zrun.watch.objects.shards import Shard
@@ -77,27 +76,12 @@ class Overlap:
     waits: Callable[[str], bool]
 
 
-@dataclass(frozen=True, slots=True)
-class _Share:
-    """The shards that this rank copies. It is reused until the ranks compare their shards anew (`replicas`)."""
-
-    replicas: Comparison
-    indices: list[int]
-    bytes: int
-    described: dict[str, Any]
-    """The share's part of the slot's header."""
-
-
 class Snapshots:
-    """One rank's two slots, of which `_slots[0]` is always the one to write.
+    """One rank's two slots: the target, which `take` overwrites, and the one that keeps the previous snapshot.
 
-    MemoryTier drives it. With the slots [A, B], and step 10 in B:
-
-    1. `take` copies step 20 into A, and seals it. That snapshot is now `pending`.
-    2. If step 20 is also saved to disk, `lend` lets the save read A in place of a copy of its own.
-    3. When the next snapshot is due, the caller checks with `lent` that no save reads the slot to be written.
-    4. If every rank has sealed step 20, `confirm` makes the order [B, A], and the next `take` overwrites step 10.
-       Otherwise it overwrites A again, and step 10 stays.
+    A new snapshot is `pending` until every rank has sealed it. The caller then calls `confirm`, which swaps the slots.
+    Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `lent` that no
+    save is still reading the target.
 
     `paths` has the slots of each rank on this node. `resumed` is the step that this attempt resumed from.
     """
@@ -109,10 +93,12 @@ class Snapshots:
         self._threads = threads
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         """The neighbours, and the ranks of other nodes that run on the same host."""
+
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
-        self._slots = [Slot(path, [sibling for own in paths.values() for sibling in own]) for path in ordered]
+        node_paths = [path for rank_paths in paths.values() for path in rank_paths]
+        self._target, self._kept = (Slot(path, node_paths) for path in ordered)
         self._sealing = BackgroundTask("zrun-snapshot")
-        self._share: _Share | None = None
+        self._share: SnapshotShare | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
         self._side_copy: SideCopy | None = None
@@ -130,20 +116,21 @@ class Snapshots:
         """The bytes of this rank's share, without the `omitted` shards."""
         return self._share_of(state).bytes - sum(state.shards[index].bytes for index in omitted)
 
-    def _share_of(self, state: CapturedState) -> _Share:
+    def _share_of(self, state: CapturedState) -> SnapshotShare:
+        """Return this rank's share, which is reused until the ranks compare their replicas anew."""
         if self._share is None or self._share.replicas is not state.replicas:
-            self._share = _find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
+            self._share = find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
         return self._share
 
     def prepare(self, state: CapturedState, omitted: Container[int]) -> Slot:
         """Map the slot that `take` would write now, and return it. Raises CheckpointError or OSError."""
-        slot = self._slots[0]
+        slot = self._target
         slot.prepare(self._tensors(state, omitted), keep_content=False)
         return slot
 
     def prepare_other(self, state: CapturedState, omitted: Container[int]) -> Slot:
         """Map the other slot and return it, without destroying the snapshot that it holds."""
-        slot = self._slots[1]
+        slot = self._kept
         if not slot.copies:  # a save may be reading them
             slot.prepare(self._tensors(state, omitted), keep_content=True)
         return slot
@@ -170,12 +157,12 @@ class Snapshots:
 
         share = self._share_of(state)
         held_shards = [state.shards[index] for index in share.indices]
-        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.described})
+        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.header_fields})
         content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
         copied = {position: shard for position, shard in enumerate(held_shards) if position not in content_ids}
         tensors = self._tensors(state, omitted)
 
-        slot = self._slots[0]
+        slot = self._target
         started = time.perf_counter()
         slot.reserve(tensors)
         setup_s = time.perf_counter() - started
@@ -196,13 +183,12 @@ class Snapshots:
         contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and deferred_pairs:
 
-            def finish(copy: SideCopy) -> None:
+            def finish_on_thread(copy: SideCopy) -> None:
                 self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
 
             try:
-                self._side_copy = overlap.stream.start(
-                    [*deferred_pairs.values()], [held_shards[position].name for position in deferred_pairs], finish
-                )
+                names = [held_shards[position].name for position in deferred_pairs]
+                self._side_copy = overlap.stream.start([*deferred_pairs.values()], names, finish_on_thread)
             except BaseException:
                 # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
                 slot.distrust()
@@ -219,7 +205,7 @@ class Snapshots:
     def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
         """Lend the pending snapshot if it is of `step` and complete. Its slot must stay while `in_use` is true."""
         snapshot = self.pending
-        slot = self._slots[0]
+        slot = self._target
         if snapshot is None or snapshot.step != step or snapshot.omits:
             return None
         # An overlapped copy is awaited before training continues, so that no update can change its sources.
@@ -235,10 +221,10 @@ class Snapshots:
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
     def lent(self) -> tuple[bool, bool]:
-        """Return whether a save still reads (the slot that `take` writes now, the one it writes after `confirm`)."""
+        """Return whether a save still reads the target and the kept slot. Takes back that of an ended save."""
         if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
-        return self._lent is self._slots[0], self._lent is self._slots[1]
+        return self._lent is self._target, self._lent is self._kept
 
     @property
     def sealing(self) -> bool:
@@ -251,26 +237,26 @@ class Snapshots:
     def confirm(self) -> None:
         """Let the other slot be overwritten. Call it once every rank has sealed the pending snapshot."""
         self.pending = None
-        self._slots.reverse()
+        self._target, self._kept = self._kept, self._target
 
     def release(self) -> None:
         """Unmap and unpin the slots, whose content stays. None may be lent."""
         self.wait()
-        for slot in self._slots:
+        for slot in (self._target, self._kept):
             slot.release()
 
     def free(self) -> None:
         """Drop both snapshots and free their memory. None may be lent."""
         self.wait()
         self.pending = None
-        for slot in self._slots:
+        for slot in (self._target, self._kept):
             with suppress(OSError):  # the shim is gone, and the snapshot with it
                 slot.clear()
 
     def discard(self, step: int) -> None:
         """Drop the snapshots of `step`. None may be lent."""
         self.wait()
-        for slot in self._slots:
+        for slot in (self._target, self._kept):
             header = snapshot_slot.read(slot.path)
             if header is not None and header["step"] == step:
                 with suppress(OSError):  # the shim is gone, and the snapshot with it
@@ -314,63 +300,6 @@ def _seal(
     if contended:
         snapshot.contended_s = time.thread_time() - cpu_started
     snapshot.finished.set()
-
-
-def _find_share(state: CapturedState, rank: int, neighbours: frozenset[int], host_ranks: frozenset[int]) -> _Share:
-    """Choose the shards that this rank stores, and describe them for the slot's header.
-
-    "blocks" lists those shards, and "shared" the rank's other shards, each with the neighbour that stores it.
-    "elsewhere" and "equal_on" name the blocks that other hosts have too, and so need not be sent to another node.
-    """
-    holders = _holders(state, rank, neighbours)
-    indices = [index for index, holder in enumerate(holders) if holder == rank]
-    described: dict[str, Any] = {
-        "blocks": [describe_shard(state.shards[index]) for index in indices],
-        "shared": [
-            [holder, describe_shard(state.shards[index])] for index, holder in enumerate(holders) if holder != rank
-        ],
-    }
-    if remote := _on_other_hosts([state.replicas.equal[index] for index in indices], host_ranks):
-        described["elsewhere"] = sorted(position for positions in remote.values() for position in positions)
-        described["equal_on"] = [[ranks.packed, positions] for ranks, positions in remote.items()]
-    return _Share(state.replicas, indices, sum(state.shards[index].bytes for index in indices), described)
-
-
-def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
-    """The positions of the shards with a replica on another host, by replica group."""
-    groups: dict[Ranks, list[int]] = {}
-    for position, ranks in enumerate(equal):
-        groups.setdefault(ranks, []).append(position)
-    return {ranks: positions for ranks, positions in groups.items() if not host_ranks.issuperset(ranks)}
-
-
-def _holders(state: CapturedState, own: int, neighbours: Container[int]) -> list[int]:
-    """Return, for each shard of the rank `own`, the rank of this node whose slot stores it.
-
-    By index, `replicas.equal` has the ranks with the same content, and `replicas.writers` those of them that write it
-    to checkpoints. All ranks with the same content compute the same split:
-
-    1. A shard with a writer on this node goes to that writer, so that a save can read it from the snapshot.
-    2. The others go, largest first, to whichever equal rank on this node has the fewest bytes so far.
-    """
-    shards = state.shards
-    writers_on_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
-    writers = [writers_on_node[ranks] for ranks in state.replicas.writers]
-
-    holders = [0] * len(shards)
-    bytes_by_group: dict[Ranks, dict[int, int]] = {}
-    for index in sorted(
-        range(len(shards)), key=lambda index: (not writers[index], -shards[index].bytes, shards[index].name)
-    ):
-        group = state.replicas.equal[index]
-        if group not in bytes_by_group:
-            bytes_by_group[group] = {rank: 0 for rank in group if rank in neighbours}
-        bytes_by_rank = bytes_by_group[group]
-        storing_ranks = writers[index] or [min(bytes_by_rank, key=bytes_by_rank.__getitem__)]
-        holders[index] = own if own in storing_ranks else storing_ranks[0]
-        for rank in storing_ranks:
-            bytes_by_rank[rank] += shards[index].bytes
-    return holders
 
 
 def _usefulness(path: str, job: str, resumed: int) -> tuple[int, int]:

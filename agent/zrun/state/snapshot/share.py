@@ -1,0 +1,83 @@
+"""Decides which of its shards a rank copies into a snapshot. Pure.
+
+Under DDP, all ranks of a node hold the same weights, and the node's memory needs them only once. So these *neighbours*
+split the shards that they were verified to have in common. Each computes the same split, without a message.
+"""
+
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from zrun.state.components.replicas import Comparison, Ranks
+from zrun.state.components.verified_state import CapturedState
+from zrun.state.tensors.families import describe_shard
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotShare:
+    """The shards that one rank copies."""
+
+    replicas: Comparison
+    """What the share was computed from: for each shard, the ranks with `equal` content, and its `writers` to disk."""
+    indices: list[int]
+    """Their indices among all shards of the rank."""
+    bytes: int
+    header_fields: dict[str, Any]
+    """How the header of the rank's snapshot describes them."""
+
+
+def find_share(
+    state: CapturedState, rank: int, neighbours: frozenset[int], host_ranks: frozenset[int]
+) -> SnapshotShare:
+    """Return the share of `rank`. `host_ranks` has its neighbours, and the ranks of other nodes on the same host."""
+    indices = []
+    own_shards = []
+    left_to_neighbours = []
+    for index, holder in enumerate(_choose_holders(state, rank, neighbours)):
+        metadata = describe_shard(state.shards[index])
+        if holder == rank:
+            indices.append(index)
+            own_shards.append(metadata)
+        else:
+            left_to_neighbours.append([holder, metadata])
+    header_fields: dict[str, Any] = {"blocks": own_shards, "shared": left_to_neighbours}
+
+    # A snapshot is mirrored to another node, but without the shards that other hosts have anyway.
+    if remote := _on_other_hosts([state.replicas.equal[index] for index in indices], host_ranks):
+        header_fields["elsewhere"] = sorted(position for positions in remote.values() for position in positions)
+        header_fields["equal_on"] = [[ranks.packed, positions] for ranks, positions in remote.items()]
+    return SnapshotShare(state.replicas, indices, sum(state.shards[index].bytes for index in indices), header_fields)
+
+
+def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[int]) -> list[int]:
+    """Return, for each shard, the rank of this node that copies it."""
+    shards = state.shards
+    on_this_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
+    local_writers = [on_this_node[ranks] for ranks in state.replicas.writers]
+    # For each group of ranks with equal shards, the bytes that each of its ranks on this node has been given.
+    loads = {group: {rank: 0 for rank in group if rank in neighbours} for group in set(state.replicas.equal)}
+    holders = [own_rank] * len(shards)
+
+    # A rank copies what it would write to a checkpoint, so that a save can read the snapshot.
+    for index, writers in enumerate(local_writers):
+        if writers and own_rank not in writers:
+            holders[index] = writers[0]
+        for writer in writers:
+            loads[state.replicas.equal[index]][writer] += shards[index].bytes
+
+    # The other shards go, largest first, to the least loaded rank that has them.
+    remaining = [index for index, writers in enumerate(local_writers) if not writers]
+    for index in sorted(remaining, key=lambda index: (-shards[index].bytes, shards[index].name)):
+        bytes_by_rank = loads[state.replicas.equal[index]]
+        least_loaded = min(bytes_by_rank, key=bytes_by_rank.__getitem__)
+        holders[index] = least_loaded
+        bytes_by_rank[least_loaded] += shards[index].bytes
+    return holders
+
+
+def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
+    """Return the positions in the share of the shards with a replica on another host, by the ranks that have them."""
+    groups: dict[Ranks, list[int]] = {}
+    for position, ranks in enumerate(equal):
+        groups.setdefault(ranks, []).append(position)
+    return {ranks: positions for ranks, positions in groups.items() if not host_ranks.issuperset(ranks)}
