@@ -18,7 +18,8 @@ from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
-from zrun.restart.script_saves import announcements, hooks, restart_args, resume_names
+from zrun.restart.script_saves import announcements, hooks, restart_args
+from zrun.restart.script_saves.options import resume_names
 from zrun.watch.rank import sigterm
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of

@@ -17,8 +17,9 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import saves
-from zrun.restart.script_saves import hooks, open_save, restart_args
+from zrun.restart.script_saves import hooks, restart_args
 from zrun.restart.script_saves.option_tries import TryOutcome, next_try
+from zrun.restart.script_saves.recording import open_save
 from zrun.watch.errors.report import describe
 from zrun.watch.steps.optimizers import optimizer_steps_of
 

@@ -4,7 +4,8 @@ zrun watches the script's file operations, and records them in the *ledger*: an 
 directory, which later attempts replay. A *save* is the files that the ranks write between two steps.
 
     hooks.py, native_files.py   turn file operations into the events of file_events.py
-    tracker.py                  records the saves, and preserves those that a restart would destroy; start here
+    tracker.py                  passes those to the other parts; start here
+    recording/                  records the saves, and preserves those that a restart would destroy
     announcements.py            tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts
     handover.py                 passes that to the script, through restart_args.py or resume_option.py

@@ -19,19 +19,19 @@ from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
-from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import latest, shield
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.origin import OriginFinder
+from zrun.restart.script_saves.recording.pending_saves import PendingSaves
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
@@ -39,9 +39,6 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
-
-_MAX_AWAITED: Final = 4
-"""The most saves that are followed while they are being written. A save that has failed never ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,20 +72,22 @@ def announce(
 
     A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once.
     """
-    if rank.rank == 0 and rank.heartbeat is not None:
-        obeys_requests = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
-        # Ranks that obey save requests need no wait. But zrun may find only at the stop that it cannot save a captured
-        # loop, so `next_s` stays for that case.
-        is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
-        if (obeys_requests and not is_captured) or sigterm.scripts_handler(signal.SIGTERM):
-            next_s = 0.0
-        place = str(path if "://" in str(path) else Path(path).absolute())
-        fields = asdict(terms or SaveTerms())
-        with extra_saves_of(rank).untracked():
-            # Some checkpoints load only on the number of ranks that wrote them, so the agent must know that number.
-            if has_fixed_size(Path(place)):
-                fields |= rank.part(SizeTerms).describe()
-        rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys_requests, **fields)
+    if rank.rank != 0 or rank.heartbeat is None:
+        return
+    obeys_requests = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
+    # zrun may find only at the stop that it cannot save a captured loop.
+    is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
+    zrun_can_save = obeys_requests and not is_captured
+    if zrun_can_save or sigterm.scripts_handler(signal.SIGTERM):
+        next_s = 0.0
+
+    place = str(path if "://" in str(path) else Path(path).absolute())
+    fields = asdict(terms or SaveTerms())
+    with extra_saves_of(rank).untracked():
+        # Some checkpoints load only on the number of ranks that wrote them, so the agent must know that number.
+        if has_fixed_size(Path(place)):
+            fields |= rank.part(SizeTerms).describe()
+    rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys_requests, **fields)
 
 
 class FrameworkTerms:
@@ -111,12 +110,8 @@ class Announcer:
     def __init__(self, rank: RankContext, tracker: Tracker) -> None:
         self._rank = rank
         self._tracker = tracker
-        self._entries: list[Entry] = []
-        """The ledger's entries since the oldest save that is still awaited. Any thread may add one."""
-        self._judged: set[SaveId] = set()
-        """The saves in these entries that have been announced or passed over."""
-        self._awaits_files = False
-        """The training has continued, but a thread is still writing a save. `_poll` then keeps checking."""
+        self._pending = PendingSaves()
+        """Knows which of the saves are not complete yet."""
         self._saved_at = time.monotonic()
         self._newest: saves.Save | None = None
         """The last save that was announced."""
@@ -133,51 +128,32 @@ class Announcer:
         script_hooks_of(rank).failed.append(guard.wrap(self._at_error))
         atexit.register(guard.wrap(self._announce_last_save))
 
+    # During the training
+
     def _follow(self, entry: Entry) -> None:
         if entry["event"] == "stepped":
             self._saved_at = time.monotonic()
         elif entry["event"] == "written" and training_of(self._rank).in_training_thread():
             optimizers = optimizer_steps_of(self._rank).stepping()
             self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
-        self._entries.append(entry)
+        self._pending.entries.append(entry)
         if entry["event"] == "continued":
             self._review()
 
     def _poll(self, at_boundary: bool) -> None:
-        if at_boundary and self._awaits_files:
+        if at_boundary and self._pending.awaits_files:
             with self._tracker.paused():
                 self._review()
 
     def _review(self) -> None:
-        """Announce the saves that have ended, and forget the entries that no other save needs.
+        review = self._pending.review(self._on_complete)
+        self._pending.prune(review, self._newest, training_of(self._rank).step)
 
-        The saves are rebuilt from `_entries` each time. Each is in one of three states:
-
-            not `finished`                        awaited; the next "continued" entry leads here again
-            `finished`, but still being written   awaited; no entry will mark its end, so `_poll` leads here again
-            complete                              announced or passed over once, and then in `_judged`
-        """
-        entries = tuple(self._entries)
-        recent_saves = saves.replay(entries)
-        awaited = []
-        for save in recent_saves:
-            if save.id in self._judged:
-                continue
-            if not save.finished or _is_being_written(save):
-                awaited.append(save)
-                continue
-            self._judged.add(save.id)
-            # `announces_saves` is set if a save adapter reports the program's saves itself.
-            if save.state_files and not training_of(self._rank).announces_saves:
-                # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
-                self._announce_finished(narrow(save, recent_saves))
-
-        awaited = [save for save in awaited[-_MAX_AWAITED:] if self._newest is None or save.id > self._newest.id]
-        self._awaits_files = any(save.finished for save in awaited)
-        oldest_needed_step = min((save.id.step for save in awaited), default=training_of(self._rank).step)
-        # Replace only the entries that were reviewed, because another thread may have added more.
-        self._entries[: len(entries)] = [entry for entry in entries if entry.get("step", 0) >= oldest_needed_step]
-        self._judged = {save for save in self._judged if save.step >= oldest_needed_step}
+    def _on_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
+        # `announces_saves` is set if a save adapter reports the program's saves itself.
+        if not training_of(self._rank).announces_saves:
+            # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
+            self._announce_finished(narrow(save, recent_saves))
 
     def _announce_finished(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
@@ -206,6 +182,8 @@ class Announcer:
             (save for save in saves.replay(self._tracker.entries) if save.id == loaded and save.state_files), None
         )
 
+    # How a restart would use a save
+
     def _announce(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
         judge = self._rank.part(FrameworkTerms).judge
         if judge is None:
@@ -217,26 +195,8 @@ class Announcer:
                 announce(self._rank, step, checkpoint, next_s, terms)
 
     def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
-        """Return how a restart would use this save of a script without a framework.
-
-        The save is resumable if the script is known to load its checkpoints. It also is if zrun has an untried way,
-        such as "by setting its --resume", unless the save is an export or this attempt has started over.
-        """
-        resumption = self._tracker.resumption
-        way_to_resume = self._tracker.handover.describe_restart()
-        # zrun fills in a resume option by itself only if every node sees the save.
-        if way_to_resume is not None and not self._rank.settings.restart_args and not self._is_shared(path):
-            way_to_resume = None
-
-        savers = training_of(self._rank).savers
-        has_own_resume = bool(savers) and not savers[0].saves_state  # it uses zrun's Resumable
-        if resumption.has_loaded_own() or has_own_resume:
-            way_to_resume = way_to_resume or "which it loads by itself"
-        elif is_export or resumption.started_over:
-            way_to_resume = None
-        elif way_to_resume is not None:
-            way_to_resume += ", which is untried so far"
-
+        """Return how a restart would use this save of a script without a framework."""
+        way_to_resume = self._way_to_resume(path, is_export=is_export)
         return SaveTerms(
             resumable=way_to_resume is not None,
             how=way_to_resume or "",
@@ -244,8 +204,24 @@ class Announcer:
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             lead=None if self._rank.settings.capture_loop else 0,
-            origin="" if savers else self._origin.path,
+            origin="" if training_of(self._rank).savers else self._origin.path,
         )
+
+    def _way_to_resume(self, path: Path, *, is_export: bool) -> str | None:
+        """Say how the script would load the save, such as "by setting its --resume", or return None if it would not."""
+        resumption = self._tracker.resumption
+        way = self._tracker.handover.describe_restart()
+        # zrun fills in a resume option by itself only if every node sees the save.
+        if way is not None and not self._rank.settings.restart_args and not self._is_shared(path):
+            way = None
+
+        savers = training_of(self._rank).savers
+        has_own_resume = bool(savers) and not savers[0].saves_state  # it uses zrun's Resumable
+        if resumption.has_loaded_own() or has_own_resume:
+            return way or "which it loads by itself"
+        if way is None or is_export or resumption.started_over:
+            return None
+        return f"{way}, which is untried so far"
 
     def _describe_lack(self, *, is_export: bool) -> str:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""
@@ -261,8 +237,10 @@ class Announcer:
             self._all_nodes_see_saves = self._tracker.handover.is_shared(self._rank.attempt, path, entries)
         return self._all_nodes_see_saves
 
+    # At the script's end
+
     def _at_error(self, _error: BaseException) -> None:
-        if saves.replay(tuple(self._entries)):
+        if saves.replay(tuple(self._pending.entries)):
             # Failing or stalled storage must not hold back the report of the error.
             with closing(StorageThread()) as storage, suppress(OSError):
                 storage.post(self._announce_replacement)
@@ -277,31 +255,28 @@ class Announcer:
 
     def _announce_last_save(self) -> None:
         """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
-        if self._rank.child or not (saves.replay(self._entries) or self._tracker.resumption.workers_have_stepped()):
+        if self._rank.child:  # a forked process has inherited the exit handler
             return
+        may_have_saved = saves.replay(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
+        if not may_have_saved:
+            return
+
         recorded_saves = saves.replay(shield.without_undone(self._tracker.ledger.read()))
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._announce(newest.step, newest.path, is_export=newest.is_export)
         elif self._newest is not None and recorded_saves:
-            # A last save may be unlike the others, and still have replaced the files that were announced.
-            replaced = [path for path in recorded_saves[-1].state_files if path in self._newest.state_files]
-            if replaced and all(map(file_types.is_complete, replaced)):
-                is_export = latest.is_export(recorded_saves[-1])
-                terms = SaveTerms(resumable=False, lacks=self._describe_lack(is_export=is_export), is_export=is_export)
-                announce(self._rank, recorded_saves[-1].id.step, os.path.commonpath(replaced), terms=terms)
+            self._announce_unusable(recorded_saves[-1], announced=self._newest)
+
+    def _announce_unusable(self, save: saves.Save, *, announced: saves.Save) -> None:
+        """A last save may be unlike the others, and still have replaced the files that were `announced`."""
+        replaced = [path for path in save.state_files if path in announced.state_files]
+        if replaced and all(map(file_types.is_complete, replaced)):
+            is_export = latest.is_export(save)
+            terms = SaveTerms(resumable=False, lacks=self._describe_lack(is_export=is_export), is_export=is_export)
+            announce(self._rank, save.id.step, os.path.commonpath(replaced), terms=terms)
 
 
 def _may_have_state(optimizer: Any) -> bool:
     """False for SGD without momentum. Only torch's own optimizers are known to keep all their state in `state`."""
     return not type(optimizer).__module__.startswith("torch.optim.") or any(optimizer.state.values())
-
-
-def _is_being_written(save: saves.Save) -> bool:
-    """Whether a thread is still at work on the save. That the training has continued says nothing about it."""
-    if save.foreground:
-        return False
-    files = [path for path, kind in save.files.items() if kind is file_types.Kind.STATE]
-    if files and not save.state_files:
-        return True
-    return any(file_types.is_temporary(path) or not file_types.is_complete(path) for path in files)

@@ -6,12 +6,7 @@ an error that has zrun restart it with the next value. An *export* is a save wit
 
 With a resume option, an attempt calls `checkpoint_for_option`, `choose` and `filled` while the script parses its
 arguments. Later it calls `refusal` if the script ends without a step, or `refusal_of_ignored` if it trains without
-loading. The next attempt learns the outcome from the *ledger*, the job's log of saves, whose `entries` include:
-
-    option          zrun has filled in the option
-    option-failed   the script has not resumed with that value
-    stepped         the script has completed a step
-    training        the script has called Trainer or Lightning
+loading. The next attempt learns the outcome from the `entries` of the *ledger*, the job's log of saves.
 """
 
 import re
@@ -30,11 +25,12 @@ from zrun.core.host.file_system import is_network
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
-from zrun.formats.script_saves import file_types, history, saves
+from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves import latest, own_errors, resume_names
+from zrun.restart.script_saves import cut_off_saves, latest
 from zrun.restart.script_saves.latest import Checkpoint
-from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
+from zrun.restart.script_saves.option_tries import Try, next_try
+from zrun.restart.script_saves.options import outcomes, resume_names
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 
@@ -75,6 +71,7 @@ class Handover:
         self.backup_dir = backup_dir
         self.is_withheld = False
         """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
+
         self.option: Option | None = None
         self.suggestion = ""
         """What `restart.args` might be, if the script's options tell."""
@@ -82,16 +79,11 @@ class Handover:
         """The option as zrun has filled it in, such as `--resume out/last.pt`. Empty if it has not, or that has failed.
         """
         self._try = Try(0, last=True)
-        """Which candidate value this attempt passes, and whether it ends a round of tries. `choose` sets it."""
+        """Which candidate value this attempt passes, and whether it is the last one to try. `choose` sets it."""
         self._count = 0
         """The number of candidate values."""
 
-    def for_worker(self) -> dict[str, Any]:
-        """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
-        return {name: getattr(self, name) for name in ("passed", "option", "suggestion", "_filled", "_try", "_count")}
-
-    def adopt(self, inherited: dict[str, Any]) -> None:
-        vars(self).update(inherited)
+    # The earlier attempts' saves
 
     @cached_property
     def _saves(self) -> list[saves.Save]:
@@ -107,7 +99,8 @@ class Handover:
 
         For the current attempt, pass the `entries` that the ledger has now.
         """
-        if int(env.of_rank("GROUP_WORLD_SIZE") or 1) == 1:
+        node_count = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
+        if node_count == 1:
             return True
         folder = next(parent for parent in (path or self.backup_dir).parents if parent.exists())
         is_on_ledgers_disk = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
@@ -135,16 +128,13 @@ class Handover:
             return
 
         save = self._saves[-1]
-        lacking = saves.missing(save, self._saves)
-        incomplete_names = [
-            path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)
-        ]
+        defect = cut_off_saves.find_defect(save, self._saves)
         # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
-        if not (lacking or incomplete_names) or not self.is_shared(save.id.attempt, min(save.created, default=None)):
+        if not defect or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
 
-        if moved := latest.set_aside(latest.without_whole_checkpoint(save, self._saves), self.backup_dir):
-            defect = f"has an incomplete {incomplete_names[0]}" if incomplete_names else f"lacks {lacking}"
+        cut_off_part = cut_off_saves.without_whole_checkpoint(save, self._saves)
+        if moved := cut_off_saves.set_aside(cut_off_part, self.backup_dir):
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
             )
@@ -175,37 +165,12 @@ class Handover:
         is_export = self.newest is not None and self.newest.is_export
         return is_export and any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
 
-    def _can_fall_back_to_state(self) -> bool:
-        """Whether the job can fall back to zrun's own state.
-
-        Say that zrun's state is of step 90, and the script's save of step 100. Attempt 2 then leaves the state unused,
-        and records STATE_GAVE_WAY. In attempt 5, the state is still good if attempts 3 and 4 have both failed to load
-        the save, so that neither has trained on from it.
-        """
-        gave_way_in = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
-        failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == "option-failed"}
-        return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
-
     def choose(self, count: int) -> int:
         """Return the index of the candidate value that this attempt passes, out of `count`.
 
-        `next_try` derives it from the outcomes of the earlier tries. A value that has worked is kept, and a refused one
-        gives way to the next. With three values, a *round* is 0, 1, 2 and 0 again, since the first failure may have
-        been chance. Only that fourth try is `last`.
+        A value that has worked is kept, and a refused one gives way to the next.
         """
-        causes_of_tries = {entry["attempt"]: entry["cause"] for entry in self._entries if entry["event"] == "option"}
-        causes = causes_of_tries | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
-        events = {(entry["attempt"], entry["event"]) for entry in self._entries}
-
-        def outcome(attempt: int) -> TryOutcome:
-            if (attempt, "option-failed") in events:
-                return TryOutcome.REFUSED
-            if (attempt, "stepped") in events or (attempt, own_errors.RAISED) in events:
-                return TryOutcome.TRAINED
-            # The cause of the following attempt tells how this one has ended.
-            return TryOutcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else TryOutcome.STOPPED
-
-        self._try = next_try(map(outcome, causes_of_tries), count)
+        self._try = next_try(outcomes.of_earlier_tries(self._entries, self._rank.attempt), count)
         self._count = count
         return self._try.value
 
@@ -213,28 +178,34 @@ class Handover:
         """Note that the script's resume option now has `arguments`, which stand for `checkpoint`."""
         if self._rank.rank == 0 and arguments != self._filled:
             self._rank.say(f"restarting with {arguments}, the script's own resume option")
-            self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
+            self._ledger.append(outcomes.FILLED, cause=env.get(env.RESTART_CAUSE))
         self.passed = checkpoint
         self._filled = arguments
 
     def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
         """The script has ended before its first step. Return the error to report if the option may be the cause."""
-        request = self._rank.stop_request()
-        heartbeat = self._rank.heartbeat
-        is_stop_requested = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
-        stopped = isinstance(error, KeyboardInterrupt) or (is_stop_requested and isinstance(error, SystemExit | None))
-        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
-        outcome = "it ended without reading the checkpoint"
-        if error is not None and not succeeded:
+        if not self._filled or self._was_stopped(error) or isinstance(error, ResumeRiskError):
+            return None
+
+        if error is None or (isinstance(error, SystemExit) and not error.code):
+            if has_read:  # it has ended well, because no step was left
+                return None
+            outcome = "it ended without reading the checkpoint"
+        else:
             outcome = f"{type(error).__name__}: {message_of(error)}"
 
-        # A script that reads its checkpoint and then ends well had no steps left.
-        if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
-            return None
         is_outage = error is not None and find_outage_of(error) is not None
         if is_outage or NOT_THE_SCRIPTS_FAULT.search(outcome):
             return None
         return self._refuse(ZrunError, outcome, has_read=has_read)
+
+    def _was_stopped(self, error: BaseException | None) -> bool:
+        if isinstance(error, KeyboardInterrupt):
+            return True
+        heartbeat = self._rank.heartbeat
+        has_seen_sigterm = heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN)
+        is_stop_requested = self._rank.stop_request() is not None or has_seen_sigterm
+        return is_stop_requested and isinstance(error, SystemExit | None)
 
     @property
     def filled_arguments(self) -> str:
@@ -268,9 +239,20 @@ class Handover:
 
         if self._try.last and can_go_on:
             self._ledger.append(OPTION_GIVEN_UP)
-        self._ledger.append("option-failed")
+        self._ledger.append(outcomes.FAILED)
         self._filled = ""
         return error
+
+    def _can_fall_back_to_state(self) -> bool:
+        """Whether the job can fall back to zrun's own state.
+
+        Say that zrun's state is of step 90, and the script's save of step 100. Attempt 2 then leaves the state unused,
+        and records STATE_GAVE_WAY. In attempt 5, the state is still good if attempts 3 and 4 have both failed to load
+        the save, so that neither has trained on from it.
+        """
+        gave_way_in = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
+        failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == outcomes.FAILED}
+        return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
 
     # Advice for the user
 
@@ -308,3 +290,12 @@ class Handover:
         if not example:
             return f"Tell zrun how the script resumes, with {setting.rstrip(':= ')}."
         return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(example)}."
+
+    # The script's workers
+
+    def for_worker(self) -> dict[str, Any]:
+        """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
+        return {name: getattr(self, name) for name in ("passed", "option", "suggestion", "_filled", "_try", "_count")}
+
+    def adopt(self, inherited: dict[str, Any]) -> None:
+        vars(self).update(inherited)

@@ -81,33 +81,37 @@ def _remember_write(event: FileEvent) -> None:
 
 
 def _install(patches: Patches, rank: RankContext) -> None:
-    if folder := env.get(env.ATTEMPT_DIR):
-        node_dir = Path(folder).parent
-        ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
-        tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
-        _installed[:] = [tracker]
-        tracker.listeners.append(_remember_write)
+    if not (folder := env.get(env.ATTEMPT_DIR)):
+        return
+    node_dir = Path(folder).parent
+    ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
+    tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
+    _installed[:] = [tracker]
+    tracker.listeners.append(_remember_write)
 
-        if rank.rank == 0:
-            # It registers itself as a listener, and tells the agent of each complete save.
-            Announcer(rank, tracker)
-        rank.step_listeners.append(tracker.step_counted)
-        training_of(rank).update_listeners.append(tracker.before_update)
-        rank.pollers.extend((tracker.open_save.poll, tracker.appends.poll))
-        extras = extra_saves_of(rank)
-        extras.untracked = tracker.paused
-        extras.file_listeners = tracker.listeners
+    if rank.rank == 0:
+        # It registers itself as a listener, and tells the agent of each complete save.
+        Announcer(rank, tracker)
+    rank.step_listeners.append(tracker.step_counted)
+    training_of(rank).update_listeners.append(tracker.before_update)
+    rank.pollers.extend((tracker.recorder.open_save.poll, tracker.appends.poll))
+    extras = extra_saves_of(rank)
+    extras.untracked = tracker.paused
+    extras.file_listeners = tracker.listeners
 
-        # Repair what a killed attempt has left, and then rename the output folder if this attempt needs that. A worker
-        # that the script has spawned skips this, because its rank has done it.
-        if not rank.spawned:
-            with Guard("the search for a save that was cut off", rank.warn):
-                reads.insist("the job's earlier output", tracker.output.recover)
-                extras.take_over(tracker.entries)
-                shield.put_back_all(tracker.entries, rank.say)
-                reads.retry(tracker.handover.set_aside_unfinished)
-                tracker.output.set_aside()
-        patches.listen(_audit)
+    if not rank.spawned:  # for a worker that the script has spawned, its rank has done this
+        with Guard("the search for a save that was cut off", rank.warn):
+            _repair_earlier_output(tracker)
+            tracker.output.set_aside()  # only if the set-up has failed because its output folder exists
+    patches.listen(_audit)
+
+
+def _repair_earlier_output(tracker: Tracker) -> None:
+    """Clear up after a killed attempt: its renamed output folder, its extra save, and a save that was cut off."""
+    reads.insist("the job's earlier output", tracker.output.recover)
+    extra_saves_of(tracker.rank).take_over(tracker.entries)
+    shield.put_back_all(tracker.entries, tracker.rank.say)
+    reads.retry(tracker.handover.set_aside_unfinished)
 
 
 # What other code tells or asks the tracker
@@ -155,10 +159,13 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
         own_errors.record(tracker.ledger, failure, tracker.paused)  # it shows that the resume option has worked
         tracker.output.set_up_passed()
         return None
+
     replacement_error = tracker.output.script_ended(error, resumption) or resumption.script_ended(error)
-    if replacement_error is None and failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
+    if replacement_error is not None:
+        return replacement_error
+    if failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
         own_errors.record(tracker.ledger, failure, tracker.paused)
-    return replacement_error
+    return None
 
 
 def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
@@ -197,13 +204,14 @@ def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
         return _opening(os.fsdecode(file), args[2])
     if name in {"os.listdir", "os.scandir"}:
         return FileEvent(Operation.LIST, os.fsdecode(file))
-    if name != "os.rename":
-        path = _resolve_entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
-        return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
+    if name == "os.rename":
+        return _renaming(_resolve_entry(file, dir_fd=args[2]), _resolve_entry(args[1], dir_fd=args[3]))
 
-    # The arguments of os.rename are the source, the target, and a dir_fd for each.
-    source = _resolve_entry(file, args[2])
-    target = _resolve_entry(args[1], args[3])
+    path = _resolve_entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
+    return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
+
+
+def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
     if source is None or target is None or source == target or not source.exists():
         return None
     return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)

@@ -46,20 +46,20 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
     if not tracker.active or folder is None or "://" in str(place):
         return
     with tracker.paused():
-        save = tracker.begin_async_save(folder)
+        save = tracker.recorder.begin_async_save(folder)
     if save is None:
         return
 
     def on_done(future: Any) -> None:
         with tracker.guard, tracker.paused():
-            tracker.end_async_save(save, succeeded=not future.cancelled() and future.exception() is None)
+            tracker.recorder.end_async_save(save, succeeded=not future.cancelled() and future.exception() is None)
 
     response, error = yield
     if error is None:
         # The call returns a future, or in newer versions of torch an object with one for the upload.
         getattr(response, "upload_completion", response).add_done_callback(on_done)
     else:
-        tracker.end_async_save(save, succeeded=False)
+        tracker.recorder.end_async_save(save, succeeded=False)
 
 
 def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -7,25 +7,21 @@ Each attempt has a *stage*: PLAIN at first, SUSPECTED after a failure that may b
 renamed, and SPENT once that has not helped. A failed attempt proposes the next stage in the *ledger*, the job's log of
 saves. It may end with a *refusal*, an error after which zrun restarts the job without using up a restart.
 
-The tasks of srun have run their set-up once before their job's first attempt. What that has left counts as earlier
-output too, and may include single files.
+The tasks of srun have run their set-up once before their job's first attempt. What that *first start* has left counts
+as earlier output too, and may include single files.
 """
 
 import os
-import sys
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import UnreadableError, ZrunError
-from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, output_folders
@@ -34,33 +30,18 @@ from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import own_errors
 from zrun.restart.script_saves.earlier_output import first_start, retries
-from zrun.restart.script_saves.earlier_output.own_folders import CREATED, OwnFolders
-from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
+from zrun.restart.script_saves.earlier_output.failures import FAILED, FailureExaminer, ScriptProgress, summary_of
+from zrun.restart.script_saves.earlier_output.own_folders import CREATED
+from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.watch.errors import report
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import training_of
 
-_FAILED: Final = "set-up-failed"
-"""A ledger event: the `stage` and the `folders` for the next attempt, and the `checkpoint` that this one was given.
-
-It may have the `arguments` that zrun had filled in, and the digest of the `error`.
-"""
-_PASSED: Final = frozenset({"stepped", "session", "training"})
-"""The ledger events that show a set-up to have passed."""
 _MAX_CREATED: Final = 1000
 """The most new paths that a process records. As many again are recorded outside the folders that it has created."""
-
-
-class ScriptProgress(Protocol):
-    """Tells how far the script has come in this attempt. Each answer may need a read of the ledger."""
-
-    def has_resumed(self) -> bool: ...
-
-    def workers_have_stepped(self) -> bool: ...
 
 
 class EarlierOutput:
@@ -76,16 +57,13 @@ class EarlierOutput:
     ) -> None:
         self._rank = rank
         self._ledger = ledger
-        self._entries = entries
         self._handover = handover
         self._checkpoints = checkpoints
-        self._has_passed_before = any(entry["event"] in _PASSED for entry in entries)
+        self._examiner = FailureExaminer(rank, ledger, entries, handover, checkpoints)
 
-        self._failures = [
-            entry for entry in entries if entry["event"] == _FAILED and entry["attempt"] == rank.attempt - 1
-        ]
         proposed = [
-            RetryState(RetryStage(entry["stage"]), frozenset(map(Path, entry["folders"]))) for entry in self._failures
+            RetryState(RetryStage(entry["stage"]), frozenset(map(Path, entry["folders"])))
+            for entry in self._examiner.previous_failures
         ]
         self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
         self._places = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
@@ -99,26 +77,6 @@ class EarlierOutput:
     @property
     def is_aside(self) -> bool:
         return bool(self._places)
-
-    def on_event(self, event: FileEvent) -> None:
-        """Record the folders that the script creates, and the checkpoint files that its set-up creates."""
-        if event.operation is Operation.MAKE_FOLDER:
-            self._record(event.path)
-        if not self.is_over and not event.is_removal:
-            for path, _ in event.changes():
-                if file_types.kind_of_name(path) is Kind.STATE:
-                    self._record(path)
-        # The script appends to a log that was set aside with its folder. Move that file back now.
-        if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
-            with suppress(OSError):  # there is no earlier one, or another rank was first
-                self.locate(event.path).rename(event.path)  # the log continues
-
-    def _record(self, path: Path) -> None:
-        limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
-        is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
-        if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
-            self._created.add(path)
-            self._ledger.append(CREATED, path=str(path))
 
     def locate(self, path: Path) -> Path:
         """Return where the earlier attempts' `path` is now."""
@@ -153,9 +111,31 @@ class EarlierOutput:
                     raise UnreadableError(problem) from None
                 self._rank.warn(problem)
 
-        checkpoint = next(filter(None, (entry["checkpoint"] for entry in self._failures)), None)
+        checkpoint = next(filter(None, (entry["checkpoint"] for entry in self._examiner.previous_failures)), None)
         if self.is_aside and checkpoint is not None:
             self._handover.newest = Checkpoint(**_with_paths(checkpoint, self.locate))
+
+    # While the script runs
+
+    def on_event(self, event: FileEvent) -> None:
+        """Record the folders that the script creates, and the checkpoint files that its set-up creates."""
+        if event.operation is Operation.MAKE_FOLDER:
+            self._record_created(event.path)
+        if not self.is_over and not event.is_removal:
+            for path, _ in event.changes():
+                if file_types.kind_of_name(path) is Kind.STATE:
+                    self._record_created(path)
+        # The script appends to a log that was set aside with its folder. Move that file back now.
+        if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
+            with suppress(OSError):  # there is no earlier one, or another rank was first
+                self.locate(event.path).rename(event.path)  # the log continues
+
+    def _record_created(self, path: Path) -> None:
+        limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
+        is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
+        if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
+            self._created.add(path)
+            self._ledger.append(CREATED, path=str(path))
 
     # After the set-up
 
@@ -182,18 +162,16 @@ class EarlierOutput:
                 raise UnreadableError(problem) from None
             raise ResumeRiskError(problem, "Move its files back, and resume the job.") from error
 
+    # When the attempt has failed
+
     def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
         """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
-        if not any(map(ignored.is_relative_to, self._state.folders)) or self._has_only_exports():
+        if not any(map(ignored.is_relative_to, self._state.folders)) or self._examiner.has_only_exports():
             return None
         self._propose(RetryState(RetryStage.SPENT))
         error = ResumeRiskError(f"with its output folder renamed, the script began training without {ignored}", "")
         error.code = ErrorCode.SET_UP_RETRIED
         return error
-
-    def _has_only_exports(self) -> bool:
-        """Return whether the newest save lacks the optimizer's state, so that the script would start over anyway."""
-        return self._handover.newest is not None and self._handover.newest.is_export
 
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
         """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way.
@@ -208,23 +186,32 @@ class EarlierOutput:
         if self.is_over:
             return self._refusal
         # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
-        if not (self._has_passed_before or first_start.may_have_caused(error, self._ledger)):
+        if not (self._examiner.has_passed_before or first_start.may_have_caused(error, self._ledger)):
             if self.is_aside:  # the tasks have done their work without a step
                 self.set_up_passed()
             return None
-        if not self._has_failed_by_itself(error):
+        if not self._examiner.has_failed_by_itself(error):
             return None
 
         succeeded = error is None or not report.exit_code_of(error)
-        if progress.workers_have_stepped() or (succeeded and self._had_nothing_to_do(progress)):
+        if progress.workers_have_stepped() or (succeeded and self._examiner.had_nothing_to_do(progress)):
             self.set_up_passed()
             return None
 
         self.is_over = True
-        failure = self._describe(
-            error, progress, is_exit=succeeded or (error is not None and report.is_own_exit(error))
-        )
-        if not self._has_passed_before and self._state.stage is RetryStage.PLAIN:
+        next_state = self._plan_next_attempt(error, progress, succeeded=succeeded)
+        if retries.is_free(self._state, next_state):  # it is a move into or out of ASIDE
+            outcome = "ended before it trained" if succeeded else f"failed in its set-up ({summary_of(error)})"
+            self._refusal = self._make_refusal(outcome, next_state)
+        return self._refusal
+
+    def _plan_next_attempt(
+        self, error: BaseException | None, progress: ScriptProgress, *, succeeded: bool
+    ) -> RetryState:
+        """Propose and return its state. Warn if only the script's checkpoint keeps zrun from renaming a folder."""
+        is_exit = succeeded or (error is not None and report.is_own_exit(error))
+        failure = self._examiner.describe(error, progress, is_exit=is_exit, is_aside=self.is_aside)
+        if not self._examiner.has_passed_before and self._state.stage is RetryStage.PLAIN:
             # The job has had no fault, so skip the plain retry, which would use up a restart.
             self._state = RetryState(RetryStage.SUSPECTED)
         next_state = retries.after_failure(self._state, failure)
@@ -236,85 +223,14 @@ class EarlierOutput:
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
                 f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
             )
+        return next_state
 
-        # Only a move into or out of ASIDE ends with a refusal.
-        if retries.is_free(self._state, next_state):
-            outcome = "ended before it trained" if succeeded else f"failed in its set-up ({_summary(error)})"
-            subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
-            if next_state.folders:
-                plan = f"renaming the output in {_names(next_state.folders)}"
-            else:
-                plan = "undoing the rename"
-            self._refusal = ZrunError(f"{plan}: {subject} {outcome}")
-            self._refusal.code = ErrorCode.SET_UP_RETRIED
-        return self._refusal
-
-    def _has_failed_by_itself(self, error: BaseException | None) -> bool:
-        """Return False if a stop, a lack of memory, an outside fault or zrun itself has ended the script."""
-        if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
-            return False
-        if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
-            return False
-        return error is None or not _is_outside(error)
-
-    def _had_nothing_to_do(self, progress: ScriptProgress) -> bool:
-        """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
-        trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
-        return progress.has_resumed() or trainings[-1:] == ["trained"]
-
-    def _describe(self, error: BaseException | None, progress: ScriptProgress, *, is_exit: bool) -> SetUpFailure:
-        """Collect the facts from which retries.py chooses the next stage.
-
-        It would rename the job's folders that the error names, or else those that look like output. But it renames none
-        if one holds a `needed` checkpoint, which the script can find only at its old path.
-        """
-        errors = [] if error is None else report.chain(error)
-        folders_in_error: frozenset[Path] = frozenset()
-        likely_outputs: frozenset[Path] = frozenset()
-        with suppress(OSError):  # a folder that cannot be checked is not moved
-            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
-            folders_in_error = own_folders.named_by(" ".join(map(_summary, errors)))
-            likely_outputs = frozenset() if folders_in_error or self.is_aside else own_folders.likely(sys.argv[1:])
-            if folders_in_error and not (self._has_passed_before or self.is_aside):
-                # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
-                folders_in_error |= own_folders.likely(sys.argv[1:])
-
-        handover = self._handover
-        zrun_resumes_framework = self._rank.settings.resume != "never" and any(
-            entry["event"] == "training" for entry in self._entries
-        )
-        # A rename is harmless if zrun resumes a framework, restores the loop (`is_withheld`), or passes the checkpoint.
-        can_resume = zrun_resumes_framework or handover.is_withheld or handover.passed is not None
-        needs_files = not can_resume and not self._has_only_exports()
-        return SetUpFailure(
-            folders_in_error,
-            likely_outputs,
-            says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
-            is_exit=is_exit,
-            has_loaded=progress.has_resumed(),
-            may_be_option=handover.has_another_value,
-            is_from_argument=error is not None and self._is_from_argument(error),
-            needed=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
-        )
-
-    def _is_from_argument(self, error: BaseException) -> bool:
-        """Return whether the error seems to come from the checkpoint that zrun has passed.
-
-        A script that refuses its folder does so in the same way whatever zrun passes to it.
-        """
-        passed = self._handover.passed
-        if passed is None:
-            return False
-        arguments = self._handover.filled_arguments
-        errors_with_other_arguments = {
-            entry["error"] for entry in self._failures if entry.get("arguments", arguments) != arguments
-        }
-        if errors_with_other_arguments:
-            return own_errors.digest_of(error) not in errors_with_other_arguments
-
-        # With nothing to compare, go by whether the error quotes the path, unless that may be the output folder.
-        is_output = passed.path == passed.folder and passed.number is None
-        return not is_output and any(passed.path in _summary(cause) for cause in report.chain(error))
+    def _make_refusal(self, outcome: str, next_state: RetryState) -> ZrunError:
+        subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
+        plan = f"renaming the output in {_names(next_state.folders)}" if next_state.folders else "undoing the rename"
+        refusal = ZrunError(f"{plan}: {subject} {outcome}")
+        refusal.code = ErrorCode.SET_UP_RETRIED
+        return refusal
 
     def _propose(self, next_state: RetryState, error: BaseException | None = None) -> None:
         """Record the state in which the next attempt should run its set-up."""
@@ -322,7 +238,7 @@ class EarlierOutput:
         checkpoint = None if passed is None else _with_paths(asdict(passed), self.home_of)
         folders = sorted(map(str, next_state.folders))
         self._ledger.append(
-            _FAILED,
+            FAILED,
             stage=next_state.stage,
             folders=folders,
             checkpoint=checkpoint,
@@ -339,18 +255,6 @@ def _with_paths(checkpoint: dict[str, Any], change: Callable[[Path], Path]) -> d
 
 def _rebased(path: Path, roots: dict[Path, Path]) -> Path:
     return next((new / path.relative_to(old) for old, new in roots.items() if path.is_relative_to(old)), path)
-
-
-def _is_outside(error: BaseException) -> bool:
-    """Whether it comes from a device, an outage, or an exchange with other ranks."""
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
-    in_exchange = any(name.startswith(("torch.distributed", "torch.nn.parallel")) for name in modules[-1:])
-    is_of_device = device_error_code(_summary(error)) is not None
-    return is_of_device or find_outage_of(error) is not None or (in_exchange and isinstance(error, RuntimeError))
-
-
-def _summary(error: BaseException | None) -> str:
-    return "".join(traceback.format_exception_only(error)).strip()
 
 
 def _names(folders: frozenset[Path]) -> str:

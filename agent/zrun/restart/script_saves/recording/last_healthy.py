@@ -18,15 +18,12 @@ _MAX_SAVES: Final = 3
 
 @dataclass(slots=True)
 class _Choice:
-    """What is kept from before one run of bad losses."""
+    """What is kept from before one run of bad losses. The user is told to go back to the *safe* save."""
 
-    files: set[Path]
-    """The chosen files that have not been preserved yet."""
-    step: int = 0
-    named: frozenset[Path] = frozenset()
-    """The step and the files of the save that the user is told to go back to."""
-    backups: list[Path] = field(default_factory=list)
-    """The places where the files in `named` are preserved."""
+    unpreserved_files: set[Path]
+    safe_step: int = 0
+    safe_files: frozenset[Path] = frozenset()
+    safe_backups: list[Path] = field(default_factory=list)
     is_announced: bool = False
 
 
@@ -39,16 +36,23 @@ def _choose(saves: Mapping[Path, SaveId | None], bad_step: int) -> _Choice:
     earlier_saves = {save for save in saves.values() if save is not None and save.step < bad_step}
     if not earlier_saves:
         return _Choice(set())
-    safe_save = max((save for save in earlier_saves if save.step < bad_step - 1), default=max(earlier_saves))
-    files = {path for path, save in saves.items() if save in (safe_save, max(earlier_saves))}
+    newest_save = max(earlier_saves)
+    safe_save = max((save for save in earlier_saves if save.step < bad_step - 1), default=newest_save)
+    files = {path for path, save in saves.items() if save in (safe_save, newest_save)}
     return _Choice(files, safe_save.step, frozenset(path for path in files if saves[path] == safe_save))
+
+
+def _files_to_preserve(destroyed: list[Path], chosen: set[Path], known: Collection[Path]) -> list[Path]:
+    """Return the `destroyed` files that are `chosen`, and the unknown ones beside them, which are other ranks'."""
+    folders = {path.parent for path in destroyed if path in chosen}
+    return [path for path in destroyed if path in chosen or (path.parent in folders and path not in known)]
 
 
 class LastHealthySave:
     """Does nothing until a file is about to be destroyed while the loss is not finite.
 
     The save is chosen at that moment, while all its files still exist. Its files are then preserved as each is
-    destroyed, with the unknown files beside them, which other ranks have written.
+    destroyed.
     """
 
     def __init__(self, rank: RankContext, backup_dir: Path) -> None:
@@ -69,20 +73,17 @@ class LastHealthySave:
         `paths` are the files that an operation on `root` destroys, and `saves` has the save of each known file.
         """
         bad_step = recorder_of(self._rank).diverged_at()
-        if bad_step is None or (bad_step not in self._choices and len(self._choices) >= _MAX_SAVES):
+        if bad_step is None:
             return
         if bad_step not in self._choices:
+            if len(self._choices) >= _MAX_SAVES:
+                return
             self._choices[bad_step] = choice = _choose(saves, bad_step)
-            self._report(choice.step, choice.named)
+            self._report(choice.safe_step, choice.safe_files)
 
         choice = self._choices[bad_step]
-        unpreserved_files = choice.files
-        paths = list(paths)
-        folders = {path.parent for path in paths if path in unpreserved_files}
-        doomed_paths = [
-            path for path in paths if path in unpreserved_files or (path.parent in folders and path not in saves)
-        ]
-        unpreserved_files.difference_update(doomed_paths)
+        doomed_paths = _files_to_preserve(list(paths), choice.unpreserved_files, known=saves)
+        choice.unpreserved_files.difference_update(doomed_paths)
 
         # `keep` tries these folders and these ways of keeping a file in turn. `in_place` says that the script is about
         # to write into the file, which would change a hard link to it too.
@@ -92,8 +93,8 @@ class LastHealthySave:
             for path in filter(Path.is_file, doomed_paths):
                 relative_path = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / relative_path for place in places], *means)
-                if path in choice.named:
-                    choice.backups.append(backup)
+                if path in choice.safe_files:
+                    choice.safe_backups.append(backup)
                 if not choice.is_announced:
                     choice.is_announced = True
                     backup_folder = backup.parents[len(relative_path.parts) - 1]
@@ -101,7 +102,7 @@ class LastHealthySave:
         except OSError as error:
             self._rank.warn(f"{root} was saved before the bad loss, and could not be preserved: {error}")
         if doomed_paths:
-            self._report(choice.step, choice.backups)
+            self._report(choice.safe_step, choice.safe_backups)
 
     def _report(self, step: int, files: Collection[Path]) -> None:
         if files and self._rank.rank == 0:  # the others have written only their own parts of it

@@ -1,0 +1,60 @@
+"""Moves a save that a fault has cut off out of the script's sight, which may take the newest name for a checkpoint.
+
+A `Save` is all the `files` that the ranks wrote between two steps, and the `folders` that they made. `state_files` are
+those with training state, and `created` those that did not exist before.
+"""
+
+import contextlib
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from zrun.core.storage import moves
+from zrun.formats.script_saves import file_types, kept_files
+from zrun.formats.script_saves.saves import Save, missing
+from zrun.restart.script_saves.latest import is_complete, without_trailing_files
+
+
+def find_defect(save: Save, saves: Sequence[Save]) -> str:
+    """Say which file is truncated, or is missing although the job's other `saves` have it. Return "" if none is."""
+    lacking = missing(save, saves)
+    incomplete_names = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
+    if incomplete_names:
+        return f"has an incomplete {incomplete_names[0]}"
+    return f"lacks {lacking}" if lacking else ""
+
+
+def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
+    """Return the part of a cut-off save that has to go. A checkpoint stays if the fault has only hit a further save."""
+    checkpoint = without_trailing_files(save, saves)
+    if not checkpoint.state_files or not is_complete(checkpoint, saves):
+        return save
+
+    files = {path: kind for path, kind in save.files.items() if path not in checkpoint.files}
+    needed_folders = {folder for path in checkpoint.state_files for folder in path.parents}
+    return replace(save, files=files, folders=save.folders - needed_folders)
+
+
+def set_aside(save: Save, preserved: Path) -> list[Path]:
+    """Move what an unfinished save created out of the script's sight, and return where it went. Nothing is deleted.
+
+    Several ranks may call this at once. Files that the save overwrote stay, since nothing older would replace them.
+    """
+    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
+    loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
+    moved = []
+    outermost_folders = [folder for folder in folders if folder.parent not in folders]
+    for path in [*outermost_folders, *loose]:
+        name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
+        # The first place is in `preserved`, and the fallback is near the file. If either exists, it was moved before.
+        places = kept_files.places(preserved, name, path.parent)
+        if path.exists() and not any(map(Path.exists, places)):
+            with contextlib.suppress(OSError):
+                moved.append(kept_files.keep(path, places, moves.move))
+    return moved
+
+
+def _holds_only(folder: Path, save: Save) -> bool:
+    """Whether the directory is this save's, and not one that it happened to create, such as that of a log."""
+    return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))

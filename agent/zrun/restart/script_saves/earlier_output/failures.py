@@ -1,0 +1,148 @@
+"""Examines a restarted script that has ended before it trained, to find out whether its output folder may be why.
+
+Many scripts refuse to start if that folder exists. From the facts that are collected here, retries.py decides whether
+the next attempt runs its set-up with the folder renamed.
+"""
+
+import sys
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Protocol
+
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.errors import ZrunError
+from zrun.core.ipc.heartbeat import Flag
+from zrun.formats.script_saves.history import Files
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves import own_errors
+from zrun.restart.script_saves.earlier_output import first_start
+from zrun.restart.script_saves.earlier_output.own_folders import OwnFolders
+from zrun.restart.script_saves.earlier_output.retries import SetUpFailure
+from zrun.restart.script_saves.handover import Handover
+from zrun.watch.errors import report
+from zrun.watch.errors.outages import find_outage_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+FAILED: Final = "set-up-failed"
+"""An event in the *ledger*, the job's log of saves, with the `stage` and the `folders` for the next attempt.
+
+It has the `checkpoint` and the `arguments` that zrun had passed, if any, and may have the digest of the `error`.
+"""
+_PASSED: Final = frozenset({"stepped", "session", "training"})
+"""The ledger events that show a set-up to have passed."""
+
+
+class ScriptProgress(Protocol):
+    """Tells how far the script has come in this attempt. Each answer may need a read of the ledger."""
+
+    def has_resumed(self) -> bool: ...
+
+    def workers_have_stepped(self) -> bool: ...
+
+
+class FailureExaminer:
+    """Compares the script's error with the earlier attempts' `entries` of the ledger, and with their `checkpoints`.
+
+    The `handover` knows which checkpoint zrun has `passed` to the script, if any. No method changes anything.
+    """
+
+    def __init__(
+        self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, checkpoints: Files
+    ) -> None:
+        self.has_passed_before = any(entry["event"] in _PASSED for entry in entries)
+        self.previous_failures = [
+            entry for entry in entries if entry["event"] == FAILED and entry["attempt"] == rank.attempt - 1
+        ]
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._handover = handover
+        self._checkpoints = checkpoints
+
+    def has_failed_by_itself(self, error: BaseException | None) -> bool:
+        """Return False if a stop, a lack of memory, an outside fault or zrun itself has ended the script."""
+        if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
+            return False
+        if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
+            return False
+        return error is None or not _is_outside(error)
+
+    def had_nothing_to_do(self, progress: ScriptProgress) -> bool:
+        """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
+        trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
+        return progress.has_resumed() or trainings[-1:] == ["trained"]
+
+    def describe(
+        self, error: BaseException | None, progress: ScriptProgress, *, is_exit: bool, is_aside: bool
+    ) -> SetUpFailure:
+        """`is_exit` says that the script has chosen to end, and `is_aside` that its folder is renamed already."""
+        errors = [] if error is None else report.chain(error)
+        folders_in_error: frozenset[Path] = frozenset()
+        likely_outputs: frozenset[Path] = frozenset()
+        with suppress(OSError):  # a folder that cannot be checked is not moved
+            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
+            folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
+            if not is_aside:
+                if not folders_in_error:
+                    likely_outputs = own_folders.likely(sys.argv[1:])
+                elif not self.has_passed_before:
+                    # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
+                    folders_in_error |= own_folders.likely(sys.argv[1:])
+
+        needs_files = self._needs_checkpoints_in_place()
+        return SetUpFailure(
+            named=folders_in_error,
+            likely=likely_outputs,
+            says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
+            is_exit=is_exit,
+            has_loaded=progress.has_resumed(),
+            may_be_option=self._handover.has_another_value,
+            is_from_argument=error is not None and self._is_from_argument(error),
+            needed=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
+        )
+
+    def _needs_checkpoints_in_place(self) -> bool:
+        """Whether a rename would lose the training, because only the script itself can find its checkpoint."""
+        uses_framework = any(entry["event"] == "training" for entry in self._entries)
+        zrun_resumes_framework = uses_framework and self._rank.settings.resume != "never"
+        zrun_restores_loop = self._handover.is_withheld
+        if zrun_resumes_framework or zrun_restores_loop or self._handover.passed is not None:
+            return False
+        return not self.has_only_exports()
+
+    def has_only_exports(self) -> bool:
+        """Return whether the newest save lacks the optimizer's state, so that the script would start over anyway."""
+        return self._handover.newest is not None and self._handover.newest.is_export
+
+    def _is_from_argument(self, error: BaseException) -> bool:
+        """Return whether the error seems to come from the checkpoint that zrun has passed.
+
+        A script that refuses its folder does so in the same way whatever zrun passes to it.
+        """
+        passed = self._handover.passed
+        if passed is None:
+            return False
+        arguments = self._handover.filled_arguments
+        errors_with_other_arguments = {
+            entry["error"] for entry in self.previous_failures if entry.get("arguments", arguments) != arguments
+        }
+        if errors_with_other_arguments:
+            return own_errors.digest_of(error) not in errors_with_other_arguments
+
+        # With nothing to compare, go by whether the error quotes the path, unless that may be the output folder.
+        is_output = passed.path == passed.folder and passed.number is None
+        return not is_output and any(passed.path in summary_of(cause) for cause in report.chain(error))
+
+
+def _is_outside(error: BaseException) -> bool:
+    """Whether it comes from a device, an outage, or an exchange with other ranks."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    in_exchange = any(name.startswith(("torch.distributed", "torch.nn.parallel")) for name in modules[-1:])
+    is_of_device = device_error_code(summary_of(error)) is not None
+    return is_of_device or find_outage_of(error) is not None or (in_exchange and isinstance(error, RuntimeError))
+
+
+def summary_of(error: BaseException | None) -> str:
+    return "".join(traceback.format_exception_only(error)).strip()

@@ -1,0 +1,50 @@
+"""Keeps the files of earlier attempts that the script is about to destroy, and tells the user where they are."""
+
+from pathlib import Path
+
+from zrun.formats.script_saves import kept_files
+from zrun.formats.script_saves.history import SavedFile
+from zrun.restart.script_saves.earlier_output.removed_saves import NOT_PRESERVED
+from zrun.watch.rank.context import RankContext
+
+
+class Backups:
+    """Stores each file below `folder`, under its attempt and its path, or near the file itself if that fails."""
+
+    def __init__(self, rank: RankContext, folder: Path) -> None:
+        self.folder = folder
+        self._rank = rank
+        self._workdir = Path.cwd()
+        self._original_paths: dict[Path, Path] = {}
+        """The first paths of renamed files. A script may give several files the same name in turn."""
+        self._announced_fates: set[str] = set()
+
+    def follow_rename(self, path: Path, new_path: Path) -> None:
+        self._original_paths[new_path] = self._original_paths.pop(path, path)
+
+    def place_of(self, path: Path, attempt: int) -> Path:
+        return self.folder / kept_files.name_in(attempt, path, self._workdir)
+
+    def keep(self, path: Path, file: SavedFile, root: Path, fate: str, *, in_place: bool) -> Path | None:
+        """Keep the file at `path`, and return its place, or None after an error.
+
+        `root` is the file or folder that the script destroys, and `fate` says that in the warning. `in_place` means
+        that the file is overwritten rather than unlinked, so that a hard link would not preserve it.
+        """
+        name = kept_files.name_in(file.attempt, self._original_paths.pop(path, path), self._workdir)
+        targets = kept_files.places(self.folder, name, root.parent)
+        try:
+            backup = kept_files.keep(path, targets, *kept_files.means_against(in_place=in_place))
+        except OSError as error:
+            if not file.kind:  # it is a log, and no part of a save
+                return None
+            self._rank.report_risk(
+                NOT_PRESERVED,
+                f"{path} of attempt {file.attempt} is being replaced and could not be preserved: {error}",
+                "Free some disk space. Set checkpoint.strict to stop the job before a checkpoint is lost.",
+            )
+            return None
+        if fate not in self._announced_fates or backup != targets[0]:
+            self._announced_fates.add(fate)
+            self._rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
+        return backup

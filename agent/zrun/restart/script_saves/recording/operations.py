@@ -1,0 +1,204 @@
+"""Follows the script as it reads, writes, moves and deletes files, and backs up what a restart must not lose.
+
+An operation is reported just before it happens, so the file that it destroys can still be kept. That is done for:
+
+- an earlier attempt's log, and also its save unless this attempt has resumed;
+- a save that the set-up deletes, which moves back if zrun then restores its own state;
+- the last save with a finite loss, while the loss is not finite.
+
+Throughout, `root` is the file or folder that an operation destroys, and `in_place` says that it is overwritten rather
+than unlinked. A file's `kind` is false unless the file is part of a save.
+"""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.formats.script_saves.history import Files
+from zrun.formats.script_saves.kept_files import files_of
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.restart.script_saves import staging
+from zrun.restart.script_saves.earlier_output.output import EarlierOutput
+from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
+from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.recording.backups import Backups
+from zrun.restart.script_saves.recording.last_healthy import LastHealthySave
+from zrun.restart.script_saves.recording.recorder import SaveRecorder
+from zrun.restart.script_saves.resumption.shell import Resumption
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_MAX_LOGS: Final = 100
+
+
+class FileOperations:
+    """Keeps two lists of files up to date: the `earlier` attempts' files, and those that the `recorder` has `written`.
+
+    Each change goes to the *ledger*, the job's log of saves. An extra save is written under a hidden name, so
+    `staging.final_name` gives the name that a file is going to have.
+    """
+
+    def __init__(
+        self,
+        rank: RankContext,
+        ledger: Ledger,
+        earlier: Files,
+        *,
+        recorder: SaveRecorder,
+        resumption: Resumption,
+        output: EarlierOutput,
+        backups: Backups,
+        removed: RemovedSaves,
+    ) -> None:
+        self._training = training_of(rank)
+        self._ledger = ledger
+        self._earlier = earlier
+        self._checkpoints = resumption.checkpoints
+        """The earlier files of which a resume has to read one. They stay listed when they are destroyed."""
+        self._logged: set[Path] = set()
+        """The metrics files that this process writes."""
+
+        self._recorder = recorder
+        self._resumption = resumption
+        """Decides from the script's reads whether it has resumed, at the latest `before_save`."""
+        self._output = output
+        """Knows the original path of a file whose folder zrun has renamed for the set-up."""
+        self._backups = backups
+        self._removed = removed
+        """Remembers the saves that the set-up has deleted."""
+        self._last_healthy = LastHealthySave(rank, backups.folder)
+
+    def on_event(self, event: FileEvent) -> None:
+        if event.operation is Operation.READ and self._resumption.awaits_read:
+            self._resumption.read(self._output.home_of(event.path), event.path)
+        elif event.operation is Operation.WRITE:
+            path = staging.final_name(event.path)
+            self._write(path, event.kind or file_types.kind_of_name(path), event.holds)
+        elif event.operation is Operation.MAKE_FOLDER:
+            self._recorder.record_folder(staging.final_name(event.path))
+        elif (event.is_removal or event.target) and self._is_housekeeping(event.target or event.path):
+            pass  # a read error in a checkpoint that zrun prunes must not end the tracking
+        elif event.target is not None:
+            self._move(event.path, event.target)
+        elif event.changes():  # a removal that can succeed
+            self._remove(event.path)
+
+    def _is_housekeeping(self, path: Path) -> bool:
+        return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored)
+
+    def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
+        if kind is Kind.STATE and self._recorder.is_tracked(path):
+            self._resumption.before_save()
+        previous = self._earlier.get(path)
+        self._keep_last_healthy(path, in_place=True)
+        self._keep_earlier(path, path, in_place=True)
+        if not kind and previous is not None:
+            kind = previous.kind
+        self._recorder.record_file(path, kind, known=previous is not None, holds=holds)
+
+    def _move(self, source: Path, target: Path) -> None:
+        replaces_earlier_file = target in self._earlier
+        if source.is_dir():
+            self._recorder.record_folder(staging.final_name(target))
+        self._keep_last_healthy(target, in_place=False)
+        self._keep_earlier(target, target, in_place=False)
+        if _is_occupied_folder(target):  # the rename is bound to fail, so the files stay where they are
+            return
+
+        for file in files_of(source):
+            path = staging.final_name(file)
+            new_path = staging.final_name(target / file.relative_to(source))
+            if path in self._earlier:
+                self._earlier[new_path] = self._earlier.pop(path)
+                self._backups.follow_rename(path, new_path)
+                if path in self._checkpoints:
+                    self._checkpoints[new_path] = self._checkpoints.pop(path)
+            elif path in self._recorder.written:
+                self._recorder.written[new_path] = self._recorder.written.pop(path)
+            else:  # written under a temporary name, or by another rank
+                self._recorder.record_file(new_path, file_types.kind_of_name(new_path), known=replaces_earlier_file)
+                continue
+            self._ledger.append(
+                "moved",
+                path=str(path),
+                target=str(new_path),
+                step=self._recorder.step_of(new_path),
+                new=not new_path.exists(),
+            )
+
+    def _remove(self, root: Path) -> None:
+        self._keep_last_healthy(root, in_place=False)
+        may_be_put_back = self._removed.is_watching and not self._resumption.stepped
+        if not self._earlier and not self._recorder.written:
+            return
+
+        for path in map(staging.final_name, files_of(root)):
+            if may_be_put_back and self._keep_for_restore(path, root):
+                continue
+            if path in self._earlier or path in self._recorder.written:
+                self._keep_earlier(path, root, in_place=False)
+                self._recorder.written.pop(path, None)
+                self._ledger.append("removed", path=str(path), step=self._training.step)
+
+    def on_metrics_opened(self, event: FileEvent) -> None:
+        """Record a metrics file that the script writes, so that a restart preserves it, unless it is read back."""
+        path = event.path
+        if event.flags & (os.O_TRUNC | os.O_APPEND):
+            is_recorded = path in self._logged or path in self._recorder.written
+            if not is_recorded and len(self._logged) < _MAX_LOGS:
+                self._logged.add(path)
+                self._ledger.append("logged", path=str(path))
+            return
+
+        # A file that the script reads back is its input, or else the script keeps the old rows itself.
+        earlier_file = self._earlier.get(path)
+        is_earlier_log = earlier_file is not None and not earlier_file.kind
+        if path in self._logged or is_earlier_log:
+            self._logged.discard(path)
+            self._earlier.pop(path, None)
+            self._ledger.append("removed", path=str(path))
+
+    # Backing up
+
+    def _keep_earlier(self, path: Path, root: Path, *, in_place: bool) -> None:
+        """Preserve an earlier file that is about to be lost, unless it is of a save and the script has resumed."""
+        if path in self._checkpoints:
+            self._resumption.before_save()
+        file = self._earlier.pop(path, None)
+        if file is None or not path.is_file():
+            return
+        if file.kind and self._resumption.has_resumed():
+            return
+        fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
+        self._backups.keep(path, file, root, fate, in_place=in_place)
+
+    def _keep_for_restore(self, path: Path, root: Path) -> bool:
+        """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
+        file = self._earlier.get(path) or self._removed.find_neighbour(path)
+        if file is None or not file.kind:
+            return False
+        if path in self._recorder.written or self._removed.has(path) or not path.is_file():
+            return False
+
+        if self._earlier.pop(path, None) is not None:
+            self._ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
+        place = self._backups.keep(path, file, root, "is being removed by the script's set-up", in_place=False)
+        if place is not None:
+            self._removed.kept(path, place, file)
+        return True
+
+    def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
+        """While the loss is not finite, preserve the last save from before that, if the operation would destroy it."""
+        if self._last_healthy.is_needed and self._recorder.is_tracked(root):
+            saves = {path: file.save for path, file in self._earlier.items()} | self._recorder.written
+            self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)
+
+
+def _is_occupied_folder(path: Path) -> bool:
+    try:
+        return path.is_dir() and not path.is_symlink() and any(path.iterdir())
+    except OSError:
+        return False

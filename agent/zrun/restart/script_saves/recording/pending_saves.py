@@ -1,0 +1,69 @@
+"""Tells when a save of the script's own is complete, which the script itself never says.
+
+A *save* is all the files that are written between two steps. It is `finished` once a further step is complete. If the
+training thread has written it, in the `foreground`, it is then complete too. Another thread may still be writing.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from zrun.formats.script_saves import file_types, saves
+from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.ledger import Entry
+
+_MAX_AWAITED: Final = 4
+"""The most saves that are followed while they are being written. A save that has failed never ends."""
+
+
+class Review(NamedTuple):
+    entries: tuple[Entry, ...]
+    awaited: list[saves.Save]
+    """The saves in these entries that are not complete yet."""
+
+
+class PendingSaves:
+    """Collects one rank's entries of the *ledger*, the job's log of saves. `review` rebuilds the saves from them."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        """The entries since the oldest save that is still awaited. Any thread may add one."""
+        self.awaits_files = False
+        """A thread is still writing a finished save. No entry will mark its end, so keep reviewing."""
+        self._completed: set[SaveId] = set()
+
+    def review(self, on_complete: Callable[[saves.Save, list[saves.Save]], None]) -> Review:
+        """Call `on_complete` for each save of training state that has become complete, with all recent saves."""
+        entries = tuple(self.entries)
+        recent_saves = saves.replay(entries)
+        awaited = []
+        for save in recent_saves:
+            if save.id in self._completed:
+                continue
+            if not save.finished or _is_being_written(save):
+                awaited.append(save)
+                continue
+            self._completed.add(save.id)
+            if save.state_files:
+                on_complete(save, recent_saves)
+        return Review(entries, awaited[-_MAX_AWAITED:])
+
+    def prune(self, review: Review, newest: saves.Save | None, current_step: int) -> None:
+        """Give up the saves before the `newest` complete one, and forget the entries that no awaited save needs."""
+        awaited = [save for save in review.awaited if newest is None or save.id > newest.id]
+        self.awaits_files = any(save.finished for save in awaited)
+        oldest_needed_step = min((save.id.step for save in awaited), default=current_step)
+
+        needed_entries = [entry for entry in review.entries if entry.get("step", 0) >= oldest_needed_step]
+        # Replace only the entries that were reviewed, because another thread may have added more.
+        self.entries[: len(review.entries)] = needed_entries
+        self._completed = {save for save in self._completed if save.step >= oldest_needed_step}
+
+
+def _is_being_written(save: saves.Save) -> bool:
+    """Whether a thread is still at work on the save. That the training has continued says nothing about it."""
+    if save.foreground:
+        return False
+    files = [path for path, kind in save.files.items() if kind is file_types.Kind.STATE]
+    if files and not save.state_files:
+        return True
+    return any(file_types.is_temporary(path) or not file_types.is_complete(path) for path in files)

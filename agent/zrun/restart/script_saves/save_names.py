@@ -1,0 +1,85 @@
+"""Works out by which path and number a script knows one of its saves. For example:
+
+    files of the save                                `path`            `number`
+    out/ckpt-20.pt, beside other saves               out/ckpt-20.pt    20
+    out/step-20/model.pt, out/step-20/optimizer.pt   out/step-20       20
+
+A `Save` is all the files that the ranks wrote between two steps, and the `folders` that they made. Its `state_files`
+are those with training state, and `holds` says for each whether zrun saw weights or an optimizer in it.
+"""
+
+import os
+import re
+from collections.abc import Sequence
+from functools import reduce
+from operator import or_
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zrun.formats.script_saves import file_types
+from zrun.formats.script_saves.file_types import Holds
+from zrun.formats.script_saves.saves import Save, pattern
+
+_WEIGHTS: Final = re.compile(r"model|weights", re.IGNORECASE)
+
+
+class SaveNames(NamedTuple):
+    path: Path
+    """The folder or the file that the script most likely wants to be given."""
+    folder: Path
+    file: Path | None
+    """The one file that has all the state, if there is such a file."""
+    number: int | None
+
+
+def names_of(save: Save, saves: Sequence[Save]) -> SaveNames:
+    """Return the names of `save`, which is one of the job's `saves`."""
+    files = save.state_files
+    tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
+    folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
+    full_file = _full_file(save)
+    main_file = full_file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
+
+    if tags or _has_to_itself(save, folder, saves):
+        path = main_file if full_file is not None and _stands_alone(full_file, folder) else folder
+        return SaveNames(path, folder, full_file, _number([folder.name, main_file.stem], save.id.step))
+    return SaveNames(main_file, folder, full_file, _number([main_file.stem], save.id.step))
+
+
+def _full_file(save: Save) -> Path | None:
+    """Return a file that holds all that the save has of the training, unless each rank has written its own."""
+    files = save.state_files
+    # If zrun has seen weights in no file, what it has seen is no guide. Unseen files count as holding everything.
+    holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
+    everything = reduce(or_, (holds.get(path, 0) for path in files))
+    full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    # Names that differ only in a number, such as rank0.pt and rank1.pt, have the same pattern.
+    if not full_files or len(set(map(pattern, full_files))) < len(full_files):
+        return None
+    return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
+
+
+def _has_to_itself(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
+    is_save_folder = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
+    files_of_others = (path for other in saves if other is not save for path in other.state_files)
+    return is_save_folder and not any(path.is_relative_to(folder) for path in files_of_others)
+
+
+def _stands_alone(file: Path, folder: Path) -> bool:
+    return len(list(folder.iterdir())) <= 1 or file_types.is_named_checkpoint(file)
+
+
+def _number(names: list[str], step: int) -> int | None:
+    """Return the number by which the script knows the save of `step`, if its `names` make that clear.
+
+    A number within 1 of `step` wins, because scripts count from 0 or 1. Otherwise a name's only number is taken, which
+    may count epochs or batches.
+    """
+    numbers_by_name = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
+    for numbers in numbers_by_name:
+        for number in numbers:
+            if abs(number - step) <= 1:
+                return number
+
+    first_numbers = next(filter(None, numbers_by_name), [])
+    return first_numbers[0] if len(first_numbers) == 1 else None
