@@ -23,10 +23,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final
+from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
@@ -40,7 +39,6 @@ from zrun.state.data import passes
 from zrun.state.data.loader import Share
 from zrun.state.data.order_state import OrderState
 from zrun.state.data.passes import EpochPlan, IndexedPass
-from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.cursor import Cursor
@@ -48,6 +46,7 @@ from zrun.state.loaders.first_batches import OTHER_ORDER
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.state.session.feeder import Feeder
+from zrun.state.session.script_loader import ScriptLoader, check_split
 from zrun.state.session.stream_pass import StreamPass
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.objects.global_states import GlobalStates, current_states, preserve_states
@@ -56,7 +55,12 @@ from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
 
-_KNOWN_LOADERS: Final = ("torch.", "torchdata.")
+
+class _NextBatch(NamedTuple):
+    """The batch that was next when the state was saved. If a resume finds another one there, the data has changed."""
+
+    position: int
+    digest: int
 
 
 class DataLoaderFeeder(Feeder):
@@ -64,55 +68,20 @@ class DataLoaderFeeder(Feeder):
 
     Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
     one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
-
-    A resume at batch 30 of epoch 2 goes like this:
-
-    1. `load_sampler_state` keeps the state in `_saved`, and `seek` sets `epoch` and `batch_index`.
-    2. The first `read` calls `_open`, which returns to the origin, and sets `_expected` to [30, the saved digest].
-    3. An IndexedPass draws the same order as before, and calls `on_order`, which gives the sampler its saved state.
-    4. The pass calls `_on_pass` for the positions that it comes to. At 30, an equal digest clears `_expected`.
-    5. If `_expected` is still set after the read, the data has changed, and `read` reports that.
     """
 
     kind = "dataloader"
     has_epochs = repeats = True
 
     def __init__(self, context: RankContext, loader: Any) -> None:
-        self._layers = passes.layers(loader)
-        if not self._layers:
-            raise UsageError(
-                f"data is a {type(loader).__qualname__}",
-                "pass a DataLoader or a zrun.worker.Loader, or omit data and restore its position yourself",
-            )
-        # The layers are the script's loader and those that it wraps, from the outside in.
-        *wrappers, inner = self._layers
-        if not getattr(inner, "in_order", True):
-            raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
-
+        self._data = ScriptLoader(loader)
         super().__init__(context)
         self.source = self
-        self._loader: Any = loader
-        self._base = base = passes.unwrap(loader)
-        self.dataset: Any = base.dataset if isinstance(base, DataLoader) else base
-        self._iterable = isinstance(self.dataset, IterableDataset)
-        self.sampler = self.dataset if self._iterable else getattr(base, passes.sampler_attribute(base))
-
-        self._stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
-        """The loader and its dataset both have a state_dict()."""
-        self._overrides_iter = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(
-            _KNOWN_LOADERS
-        )
-        """The loader's class overrides `__iter__`."""
-        # Skipping by index needs one batch for each that the sampler yields. `inner` differs from `base` only if
-        # Accelerate has prepared it, and then only a plain DataLoaderShard qualifies. A wrapper with another length
-        # regroups the batches.
-        maps_one_to_one = base is inner or (
-            type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
-        )
-        maps_one_to_one &= passes.length_of(loader) in (None, passes.length_of(inner))
-        self._indexed = maps_one_to_one and not (self._iterable or self._stateful or self._overrides_iter)
-        """Batches can be skipped by their indices, with an IndexedPass. Otherwise it takes a StreamPass."""
+        self.dataset: Any = self._data.dataset
+        self.sampler = self._data.sampler
+        *wrappers, inner = self._data.wrapper_chain
         self._order = OrderState(inner, self.sampler, wrappers)
+        """Saves and loads what decides the order: the sampler's attributes and generators."""
         self._length = passes.length_of(loader)
 
         self.epoch = self.batch_index = 0
@@ -127,8 +96,8 @@ class DataLoaderFeeder(Feeder):
         """The generators and the OrderState at the start of the epoch."""
         self._saved: dict[str, Any] = {}
         """Restored state that the next pass continues from."""
-        self._expected: list[int] | None = None
-        """The position and digest of the batch that was next when the state was saved, until it has been seen."""
+        self._expected: _NextBatch | None = None
+        """Set in a resumed epoch, until the pass has come to that batch."""
         self._script_rng: GlobalStates | None = None
         """With `rng: stream`, the states to which `_preserving_script_rng` returns the generators after a read."""
         self._has_compared_ranks = False
@@ -150,27 +119,24 @@ class DataLoaderFeeder(Feeder):
         return self.epoch, self.batch_index
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:
-        self._epochs_end_together = self._indexed or epoch_loop
+        self._epochs_end_together = self._data.is_indexed or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
         self._replica = replica
         self._ranks = Consensus(rank, world_size)
-        # Only a dispatcher's ranks are sure to be in the same epoch, and only they depend on each other's seek.
-        gather = self._ranks.gather if dispatch.is_dispatcher(self._loader) else None
-        self._streams = Cursor([] if self._indexed else [self._loader], gather)
+        # With Accelerate's dispatcher, rank 0 reads for all. Only then do ranks depend on each other's seek.
+        gather = self._ranks.gather if dispatch.is_dispatcher(self._data.loader) else None
+        self._streams = Cursor([] if self._data.is_indexed else [self._data.loader], gather)
+        """Saves the state of a stream, and seeks with it."""
         # A saved batch index is valid only while this layout stays the same.
         self._layout = [world_size, replica.size, self.length]
-        if not self._indexed:
-            self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
+        if not self._data.is_indexed:
+            self._layout += [getattr(self._data.base, name, None) for name in ("num_workers", "batch_size")]
 
-        fingerprint = getattr(self.dataset, "fingerprint", None)
-        kind = type(self.dataset)
-        size = "stream" if self._iterable else passes.length_of(self.dataset)
-        name = str(fingerprint()) if callable(fingerprint) else f"{kind.__module__}.{kind.__qualname__}:{size}"
-
+        name = self._data.fingerprint()
         seeds = sampled_digest([torch.initial_seed(), self._order.state_dict()["generators"]])
         names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
-        if len(set(lengths)) > 1 and self._indexed:
+        if len(set(lengths)) > 1 and self._data.is_indexed:
             raise UsageError(
                 f"the DataLoader has different lengths on different ranks: {sorted(set(lengths), key=str)}",
                 "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
@@ -178,12 +144,14 @@ class DataLoaderFeeder(Feeder):
         self._fingerprint = names[0]
         self._seeded_equally = len(set(all_seeds)) == 1
 
-        if self._overrides_iter:
-            self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
-        elif not self._indexed and getattr(self._base, "persistent_workers", False):
+        if self._data.overrides_iter:
+            self._risk(
+                f"{type(self._data.base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader"
+            )
+        elif not self._data.is_indexed and getattr(self._data.base, "persistent_workers", False):
             self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
         # The 1 is the accumulation: a Session's step takes one batch.
-        self._batching = dealing.describe(self._loader, replica.size, 1, self.length)
+        self._batching = dealing.describe(self._data.loader, replica.size, 1, self.length)
         return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
     def _risk(self, message: str, hint: str) -> None:
@@ -193,10 +161,10 @@ class DataLoaderFeeder(Feeder):
 
     def components(self) -> dict[str, Any]:
         """The objects to audit for unsaved state."""
-        is_dataset_saved = self._iterable or self._stateful
+        is_dataset_saved = self._data.is_iterable or self._data.is_stateful
         return {
             "dataset": None if is_dataset_saved else self.dataset,
-            "collate_fn": getattr(self._base, "collate_fn", None),
+            "collate_fn": getattr(self._data.base, "collate_fn", None),
         }
 
     def sampler_state(self) -> dict[str, Any]:
@@ -206,12 +174,12 @@ class DataLoaderFeeder(Feeder):
         """
         resizer_record = self._resizer.record(self.epoch, self.batch_index)
         rank_state = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": resizer_record}}
-        if self._pass is None:
-            return rank_state | (
-                self._saved or {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)}
-            )
-        order = self._order.state_dict() if self._indexed else None
-        return rank_state | {"order": order, "origin": self._origin, **self._pass.state_dict()}
+        if self._pass is not None:  # inside an epoch
+            order = self._order.state_dict() if self._data.is_indexed else None
+            return rank_state | {"order": order, "origin": self._origin, **self._pass.state_dict()}
+        if self._saved:  # nothing has been read since the restore
+            return rank_state | self._saved
+        return rank_state | {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)}
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
         self._saved = state
@@ -235,35 +203,21 @@ class DataLoaderFeeder(Feeder):
         self._limit = limit
         self._planned_steps = planned_steps
 
-    def _begin_resizer(self) -> None:
-        self.added_steps = self._resizer.plan(self._batching, self._limit).shift
-        self._resizer.begin([self._loader], self._planned_steps)
-
     def seek(self, progress: Progress | None) -> None:
-        """Move to the restored position, or to the beginning if `progress` is None.
-
-        the same data and layout     continue at the saved batch
-        another global batch         continue where the Resizer says
-        another layout otherwise     continue at about the same place, and report a risk (`_rescale`)
-        other data                   start the epoch over
-        """
-        cursor = progress.cursor if progress is not None else DataCursor()
-        # The job's own checkpoint lists what was inherited. From another job's, all its skipped batches are inherited.
-        self._inherited = (
-            cursor.get("inherited", []) if cursor.get("job") == env.get(env.JOB) else cursor.get("skip", [])
-        )
-        self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
+        """Move to the restored position, or to the beginning if `progress` is None."""
+        self._load_quarantine(progress.cursor if progress is not None else DataCursor())
         if progress is None:
             self._begin_resizer()
             return
 
         rank_state = self._saved.pop("rank", None)
-        # A layout begins with the numbers of ranks and of replicas. If those are unchanged, the cursor is this rank's.
-        if rank_state is not None and rank_state["cursor"]["dataloader"]["layout"][:2] == self._layout[:2]:
+        cursor = progress.cursor  # rank 0's
+        if rank_state is not None and self._has_same_ranks(rank_state["cursor"]["dataloader"]["layout"]):
             cursor = rank_state["cursor"]
         self.skipped = list(progress.quarantined)
         self._ordinal = cursor.get("ordinal", progress.step)
         self.epoch = cursor.get("epoch", progress.step // self.length if self.length else 0)
+
         saved_loader = cursor.get("dataloader")
         if saved_loader is None or saved_loader["fingerprint"] != self._fingerprint:
             self._saved = {}
@@ -282,13 +236,30 @@ class DataLoaderFeeder(Feeder):
             self._rescale(saved_loader["length"])
         elif rank_state is not None:
             self._seeds = GlobalSeeds(*rank_state["seeds"])
+        self._restore_loader()
 
-        if self._indexed and self.epoch and self._base.persistent_workers:
+    def _load_quarantine(self, cursor: DataCursor) -> None:
+        if cursor.get("job") == env.get(env.JOB):
+            self._inherited = cursor.get("inherited", [])
+        else:
+            self._inherited = cursor.get("skip", [])
+        self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
+
+    def _has_same_ranks(self, saved_layout: list[int | None]) -> bool:
+        world_size, replicas, *_ = saved_layout
+        return world_size == self._ranks.world_size and replicas == self._replica.size
+
+    def _begin_resizer(self) -> None:
+        self.added_steps = self._resizer.plan(self._batching, self._limit).shift
+        self._resizer.begin([self._data.loader], self._planned_steps)
+
+    def _restore_loader(self) -> None:
+        """Return the workers and the sampler to the start of the restored epoch, and load the streams' state."""
+        if self._data.is_indexed and self.epoch and self._data.base.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
-                passes.start_workers(self._loader)
+                passes.start_workers(self._data.loader)
         if self._saved:
-            # Inside an epoch, take the order from its origin. Between epochs, it is at the top level.
-            self._order.load_state_dict(self._saved.get("origin", self._saved)["order"])
+            self._order.load_state_dict(_order_at_epoch_start(self._saved))
             self._streams.load_state_dict(self._saved.get("streams"))
         if not self.batch_index:
             self._saved = {}
@@ -307,15 +278,19 @@ class DataLoaderFeeder(Feeder):
         saved = self._saved
         self._saved = {}
         if saved:
-            origin = saved.get("origin", saved)
-            generators = origin["order"]["generators"] if self._seeded_equally else []
-            self._saved = {"order": origin["order"] | {"attributes": {}, "generators": generators}}
+            order = _order_at_epoch_start(saved)
+            generators = order["generators"] if self._seeded_equally else []
+            self._saved = {"order": order | {"attributes": {}, "generators": generators}}
 
-    def _rescale(self, length: int | None) -> None:
+    def _rescale(self, saved_length: int | None) -> None:
         """Without a position in samples, continue at the same fraction of the epoch, rounded down."""
         self._keep_shared_state()
-        if self.batch_index or (self._ordinal and not self._epochs_end_together):
-            self.batch_index = self.batch_index * (self.length or 0) // length if length and self._indexed else 0
+        others_may_be_inside_epoch = self._ordinal > 0 and not self._epochs_end_together
+        if self.batch_index or others_may_be_inside_epoch:
+            if saved_length and self._data.is_indexed:
+                self.batch_index = self.batch_index * (self.length or 0) // saved_length
+            else:
+                self.batch_index = 0
             self._risk(
                 f"the number of ranks or the DataLoader's settings changed, so epoch {self.epoch} continues at batch "
                 f"{self.batch_index} and may repeat or omit samples",
@@ -336,7 +311,7 @@ class DataLoaderFeeder(Feeder):
         return self.epoch if self._epochs_end_together else min(self._ranks.numbers(self.epoch))
 
     def require_equal_steps(self, step: int) -> None:
-        if not self._indexed and len(steps := set(self._ranks.numbers(step))) > 1:
+        if not self._data.is_indexed and len(steps := set(self._ranks.numbers(step))) > 1:
             raise UsageError(
                 f"the ranks ended epoch {self.epoch} at different steps: {sorted(steps)}",
                 "`break` after a fixed number of batches, or use run.steps()",
@@ -348,16 +323,7 @@ class DataLoaderFeeder(Feeder):
             return
         self._begun_epoch = self.epoch
         self.begin_epoch(self.epoch)
-
-        owners = list(self._layers)
-        # The list grows during the loop, so that it reaches nested samplers and datasets.
-        for owner in owners:
-            inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
-            if not hasattr(owner, "set_epoch"):
-                inner += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
-            owners += [part for part in inner if part is not None and all(part is not known for known in owners)]
-            if callable(getattr(owner, "set_epoch", None)):
-                owner.set_epoch(self.epoch)
+        self._data.set_epoch(self.epoch)
 
     def after_step(self, step: int) -> None:
         if not self.has_next(self.epoch):
@@ -388,7 +354,7 @@ class DataLoaderFeeder(Feeder):
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
             self._expected = None
             OTHER_ORDER.report(self._context)
-        elif self._expected is not None and self._expected[0] <= self.batch_index:
+        elif self._expected is not None and self._expected.position <= self.batch_index:
             # The pass has reached the saved batch's position, and `_on_pass` has not found that batch there.
             self._expected = None
             self._other_data().report(self._context)
@@ -410,11 +376,11 @@ class DataLoaderFeeder(Feeder):
         record = self._context.batch_record
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
-        elif record is not None and self._iterable:
+        elif record is not None and self._data.is_iterable:
             record.write(str(self.upcoming()), stream=StreamBatch(self.batch_index + 1, None), step=step)
 
     def _other_data(self) -> FoundRisk:
-        if self._iterable:
+        if self._data.is_iterable:
             return stream_differs(self.dataset, f"in epoch {self.epoch}")
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
         return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
@@ -462,33 +428,22 @@ class DataLoaderFeeder(Feeder):
         """Begin the pass of this epoch, from the saved origin if the epoch is resumed."""
         saved = self._saved
         self._saved = {}
-        if vars(self._base).get("_initial_iter_for_state_dict"):
-            self._base.load_state_dict({})  # discards the iterator that an early state_dict() has created
-        if resumed := "origin" in saved:
+        if vars(self._data.base).get("_initial_iter_for_state_dict"):
+            self._data.base.load_state_dict({})  # discards the iterator that an early state_dict() has created
+
+        resumed = "origin" in saved
+        if resumed:
             self._origin = saved["origin"]
             self._return_to_origin()
+            plan = self._plan_epoch(on_order=partial(self._restore_sampler, saved))
         else:
             self._origin = {"order": self._order.state_dict(), "rng": rng.capture(devices=False)}
-        self._expected = saved.get("next")
+            plan = self._plan_epoch(on_order=self._keep_shuffle_draws)
+        self._expected = _NextBatch(*saved["next"]) if saved.get("next") else None
+        if self._data.is_indexed:
+            return IndexedPass(self._data.loader, plan)
 
-        def on_order(complete: bool) -> None:
-            """Called by the pass when it has drawn from the sampler. `complete` says that it has the whole order."""
-            if resumed and complete:  # the script may have changed the sampler since the start of the epoch
-                self._order.load_state_dict(saved["order"] | {"counters": []})
-            if not resumed and self._script_rng is not None:  # shuffling consumes random numbers, as without zrun
-                self._script_rng = current_states()
-
-        first_ordinal = self._batch_id(0).ordinal
-        positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
-        quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
-        # A function from a batch's position to its seed, which also depends on the replica and the epoch.
-        seed = partial(sample_seed, sample_seed(self._context.settings.seed, -1, self._replica.rank), self.epoch)
-        order_seeds = current_seeds().derive(self.epoch, 1)
-        plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)
-        if self._indexed:
-            return IndexedPass(self._loader, plan)
-
-        stream = StreamPass(self._loader, plan, self._streams, seeds_reads=self._stateful)
+        stream = StreamPass(self._data.loader, plan, self._streams, seeds_reads=self._data.is_stateful)
         if not resumed:
             stream.begin()
             return stream
@@ -502,32 +457,45 @@ class DataLoaderFeeder(Feeder):
         self._order.load_state_dict(self._origin["order"])
         rng.apply(self._origin["rng"])
 
+    def _plan_epoch(self, on_order: Callable[[bool], None]) -> EpochPlan:
+        """The pass calls `on_order` before its first read, with whether it has drawn the epoch's whole order."""
+        first_ordinal = self._batch_id(0).ordinal
+        positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
+        quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
+
+        replica_seed = sample_seed(self._context.settings.seed, -1, self._replica.rank)
+        seed_of_position = partial(sample_seed, replica_seed, self.epoch)
+        order_seeds = current_seeds().derive(self.epoch, 1)
+        return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_pass)
+
+    def _restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
+        """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
+        if has_whole_order:
+            self._order.load_state_dict(saved["order"] | {"counters": []})
+
+    def _keep_shuffle_draws(self, _has_whole_order: bool) -> None:
+        """Let the shuffle of a new epoch consume the script's random numbers, as it does without zrun."""
+        if self._script_rng is not None:
+            self._script_rng = current_states()
+
     def _on_pass(self, position: int, content: Any) -> None:
         """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
         if position < self.batch_index:
             # Skipping to the saved batch counts as progress, so that it is not taken for a hang.
             self._context.progressed()
-        if (
-            self._expected is not None
-            and self._expected[0] == position
-            and self._expected[1] == sampled_digest(content)
-        ):
+        expected = self._expected
+        if expected is not None and expected.position == position and expected.digest == sampled_digest(content):
             self._expected = None
 
     def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
         """Check once that the sampler splits the data by data-parallel rank. Collective."""
         self._has_compared_ranks = True
-        if not self._indexed:
-            return
-        # [position, digest of the indices] of the next batch, or None at the end of the epoch.
-        next_batch = current.state_dict()["next"]
-        rank_digests = self._ranks.gather([self._replica.rank, next_batch and next_batch[1], sampled_digest(batch)])
-        # Each replica must contribute exactly one pair. A further pair means that its ranks have different indices.
-        if len({(replica, indices) for replica, indices, _ in rank_digests}) > self._replica.size:
-            raise UsageError(
-                "the DataLoader gives different samples to ranks that hold parts of one model replica",
-                "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
-            )
-        identical = next_batch and len({(indices, content) for _, indices, content in rank_digests}) == 1
-        if identical and self._replica.size > 1 and self._ranks.rank == 0:
-            self._context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")
+        if self._data.is_indexed:
+            _, indices_digest = current.state_dict()["next"] or (None, None)
+            check_split(self._context, self._ranks, self._replica, indices_digest, batch)
+
+
+def _order_at_epoch_start(saved: dict[str, Any]) -> Any:
+    if "origin" in saved:
+        return saved["origin"]["order"]
+    return saved["order"]  # it was saved between two epochs

@@ -1,0 +1,99 @@
+"""Examines the DataLoader that a script passes to Session.
+
+A resume must return to a batch in the middle of an epoch. With an ordinary DataLoader, zrun drops the indices of the
+earlier batches, and reads nothing. Any other loader has to be treated as a stream. This module tells the two apart.
+"""
+
+from typing import Any, Final
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core.errors import UsageError
+from zrun.state.data import passes
+from zrun.state.data.sampler_state import has_state_dict, inner_streams
+from zrun.watch.objects.digests import sampled_digest
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.mesh import DataParallel
+
+_KNOWN_LOADERS: Final = ("torch.", "torchdata.")
+
+
+class ScriptLoader:
+    """The parts and the properties of one loader. Raises UsageError if a Session cannot resume it."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.wrapper_chain = passes.layers(loader)
+        """The script's loader and those that it wraps, from the outside in."""
+        if not self.wrapper_chain:
+            raise UsageError(
+                f"data is a {type(loader).__qualname__}",
+                "pass a DataLoader or a zrun.worker.Loader, or omit data and restore its position yourself",
+            )
+        inner = self.wrapper_chain[-1]
+        if not getattr(inner, "in_order", True):
+            raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
+
+        self.base = base = passes.unwrap(loader)
+        """The innermost loader, or if Accelerate has prepared that, the DataLoader inside it."""
+        is_dataloader = isinstance(base, DataLoader)
+        self.dataset: Any = base.dataset if is_dataloader else base
+        self.is_iterable = isinstance(self.dataset, IterableDataset)
+        self.sampler = self.dataset if self.is_iterable else getattr(base, passes.sampler_attribute(base))
+
+        self.is_stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
+        self.overrides_iter = is_dataloader and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
+        needs_reading = self.is_iterable or self.is_stateful or self.overrides_iter
+        self.is_indexed = self._follows_sampler(inner) and not needs_reading
+        """Whether batches can be skipped by their indices."""
+
+    def _follows_sampler(self, inner: Any) -> bool:
+        """Return whether the script gets one batch for each that the sampler yields."""
+        if passes.length_of(self.loader) not in (None, passes.length_of(inner)):
+            return False  # a wrapper regroups the batches
+        if inner is self.base:
+            return True
+        # Of Accelerate's loaders, only the plain one does.
+        return type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
+
+    def fingerprint(self) -> str:
+        """Return a name for the data, by which a resume notices that it has got other data."""
+        own_fingerprint = getattr(self.dataset, "fingerprint", None)
+        kind = type(self.dataset)
+        size = "stream" if self.is_iterable else passes.length_of(self.dataset)
+        if callable(own_fingerprint):
+            return str(own_fingerprint())
+        return f"{kind.__module__}.{kind.__qualname__}:{size}"
+
+    def set_epoch(self, epoch: int) -> None:
+        """Call `set_epoch` on every loader, sampler and dataset that has it."""
+        owners = list(self.wrapper_chain)
+        # The list grows during the loop, so that it reaches nested samplers and datasets.
+        for owner in owners:
+            inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+            if not hasattr(owner, "set_epoch"):
+                inner += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
+            owners += [part for part in inner if part is not None and all(part is not known for known in owners)]
+            if callable(getattr(owner, "set_epoch", None)):
+                owner.set_epoch(epoch)
+
+
+def check_split(
+    context: RankContext, ranks: Consensus, replica: DataParallel, next_indices: int | None, batch: Any
+) -> None:
+    """Check that the sampler splits the data by data-parallel rank. Collective.
+
+    `next_indices` is a digest of the indices that follow `batch`, or None at the end of the epoch.
+    """
+    rank_digests = ranks.gather([replica.rank, next_indices, sampled_digest(batch)])
+    # Each replica must contribute exactly one pair. A further pair means that its ranks have different indices.
+    if len({(data_rank, indices) for data_rank, indices, _ in rank_digests}) > replica.size:
+        raise UsageError(
+            "the DataLoader gives different samples to ranks that hold parts of one model replica",
+            "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
+        )
+
+    are_identical = next_indices is not None and len({(indices, content) for _, indices, content in rank_digests}) == 1
+    if are_identical and replica.size > 1 and ranks.rank == 0:
+        context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")
