@@ -17,14 +17,11 @@ For example, 10 steps of 32 samples have trained 320, and the new global batch i
     padding      continues as after     offset   repeats   shift
     16 or more   7 steps, 336 samples   16       none      3
     less         6 steps, 288 samples   0        32        4
-
-The last section has the arithmetic for learning rate schedules, which schedules.py uses.
 """
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final
 
 _LEAST_ROUNDING: Final = 0.01
 _MOST_ROUNDING: Final = 0.1
@@ -175,36 +172,3 @@ def count_uncertain(saved: SamplePosition, position: SamplePosition) -> int:
     if new.length is None:
         return trained
     return min(trained, new.length * new.batch - position.samples)
-
-
-# Learning rate schedules
-
-
-class Lead(NamedTuple):
-    """How far ahead of its count a schedule is read, so that the learning rate does not jump at a resize.
-
-    The lead is `steps` at the count `start`, and shrinks evenly to 0 at `end`. Without an `end`, it stays. With
-    `Lead(10, 100, 200)`, count 100 reads point 110, count 150 reads 155, and count 200 reads 200.
-    """
-
-    steps: float
-    start: int
-    end: int | None
-
-    def locate(self, step: int) -> float:
-        """Return the point of the schedule that gives the rate after `step` steps."""
-        if self.end is None:
-            return step + self.steps
-        return step + self.steps * max(0, self.end - step) / (self.end - self.start)
-
-
-def find_rate(rates: Sequence[float], rate: float, preferred: int) -> float | None:
-    """Return the point, nearest to `preferred`, at which straight lines between the `rates` reach `rate`."""
-    points: list[float] = []
-    for index, current in enumerate(rates):
-        following = rates[min(index + 1, len(rates) - 1)]
-        if math.isclose(current, rate):
-            points.append(index)
-        elif min(current, following) < rate < max(current, following):
-            points.append(index + (rate - current) / (following - current))
-    return min(points, key=lambda point: abs(point - preferred), default=None)

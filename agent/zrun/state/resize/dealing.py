@@ -54,21 +54,38 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
     else:
         order = _name_sampler(sampler)
 
-    # Accelerate wraps nothing on one rank, so a sampler's saved state is in another place than on several.
-    needs_no_state = type(sampler) is SequentialSampler or type(sampler).__module__ == "accelerate.data_loader"
-    reads_shared_order = replicas == 1 and (needs_no_state or isinstance(base.dataset, IterableDataset))
-    if dealer is None and type(sampler) is not DistributedSampler and not reads_shared_order:
-        # zrun does not know who splits the data, so the name must differ on another number of ranks.
-        order += f" on each of {replicas} ranks"
+    if dealer is None and not _is_split_known(base, sampler, replicas):
+        order += f" on each of {replicas} ranks"  # so that the name differs on another number of ranks
 
     padding = 0
     # The padding is at the epoch's end, so it counts only if the training reads the loader up to there.
-    if length is not None and length == length_of(loader) and is_on(_FEATURE) and not batch_sampler.drop_last:
-        if dealer is None and type(sampler) is DistributedSampler:
-            padding = max(0, sampler.total_size - (length_of(sampler.dataset) or 0))
-        elif getattr(dealer, "even_batches", False) and type(batch_sampler) is BatchSampler:
-            padding = length * batch - len(sampler)
+    if length is not None and length == length_of(loader) and is_on(_FEATURE):
+        padding = _count_padding(dealer, batch_sampler, samples_read=length * batch)
     return replace(unknown, batch=batch, padding=padding, order=order, counts_samples=True)
+
+
+def _is_split_known(base: Any, sampler: Any, replicas: int) -> bool:
+    """Return whether a loader without a dealer would have the same order on another number of ranks."""
+    if type(sampler) is DistributedSampler:
+        return True
+    if replicas != 1:
+        return False  # the script splits the data in its own way
+
+    # Accelerate adds its dealer only on several ranks. That moves a sampler's saved state, so the order must need none.
+    needs_no_state = type(sampler) is SequentialSampler or type(sampler).__module__ == "accelerate.data_loader"
+    return needs_no_state or isinstance(base.dataset, IterableDataset)
+
+
+def _count_padding(dealer: Any, batch_sampler: Any, samples_read: int) -> int:
+    """Return how many of the samples that all ranks read in an epoch are repeats."""
+    sampler = batch_sampler.sampler
+    if batch_sampler.drop_last:
+        return 0
+    if dealer is None and type(sampler) is DistributedSampler:
+        return max(0, sampler.total_size - (length_of(sampler.dataset) or 0))
+    if getattr(dealer, "even_batches", False) and type(batch_sampler) is BatchSampler:
+        return samples_read - len(sampler)
+    return 0
 
 
 def needs_same_ranks(loader: Any) -> bool:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.resize import arithmetic, dealing
-from zrun.state.resize.arithmetic import Batching, Lead, SamplePosition
-from zrun.state.resize.schedules import Schedule, find_schedules
+from zrun.state.resize.arithmetic import Batching, SamplePosition
+from zrun.state.resize.schedules import Lead, Schedule, find_schedules
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -108,7 +108,7 @@ class Resizer:
 
         for schedule in self._schedules:
             schedule.apply_lead()
-        self._leads = [schedule.lead and list(schedule.lead) for schedule in self._schedules]
+        self._leads = [None if schedule.lead is None else list(schedule.lead) for schedule in self._schedules]
 
     def _move_schedule(self, schedule: Schedule, saved: SamplePosition, planned_steps: int | None) -> None:
         """Move a schedule that counts steps to the new planned step. A schedule that counts epochs stays."""

@@ -14,17 +14,13 @@ import math
 import warnings
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 from torch.utils._pytree import tree_map_only
 
-from zrun.state.resize.arithmetic import Lead, find_rate
-
-_ROUNDING_STEPS: Final = 2
-_RATE_TOLERANCE: Final = 0.05
-"""By what share the rate may differ if no point has it exactly, as when a peak falls between two new steps."""
+from zrun.state.resize.rate_search import ROUNDING_STEPS, collect_rates, counts_to_search, find_point
 
 
 def find_schedules(schedulers: Iterable[Any]) -> list["Schedule"]:
@@ -38,6 +34,24 @@ def find_schedules(schedulers: Iterable[Any]) -> list["Schedule"]:
         elif has_count and hasattr(scheduler, "optimizer") and not isinstance(scheduler, ReduceLROnPlateau):
             schedules.append(SteppedSchedule(scheduler))
     return schedules
+
+
+class Lead(NamedTuple):
+    """How far ahead of its count a schedule is read, so that the learning rate does not jump at a resize.
+
+    The lead is `steps` at the count `start`, and shrinks evenly to 0 at `end`. Without an `end`, it stays. With
+    `Lead(10, 100, 200)`, count 100 reads point 110, count 150 reads 155, and count 200 reads 200.
+    """
+
+    steps: float
+    start: int
+    end: int | None
+
+    def locate(self, step: int) -> float:
+        """Return the point of the schedule that gives the rate after `step` steps."""
+        if self.end is None:
+            return step + self.steps
+        return step + self.steps * max(0, self.end - step) / (self.end - self.start)
 
 
 class Schedule:
@@ -63,16 +77,14 @@ class Schedule:
         def rate_at(point: float) -> float:
             return float(scheduler.base_lrs[group] * _interpolate(scheduler.lr_lambdas[group], point))
 
-        counts = _counts_to_search(old_point, target, end)
-        rates = _collect(map(rate_at, counts))
-        # This point is an index into `rates`, until `counts.start` is added below.
-        point = _find_point(rates, saved_rates[group], target - counts.start)
-        if point is None:
+        counts = counts_to_search(old_point, target, end)
+        distance = find_point(rate_at, saved_rates[group], counts, target)
+        if distance is None:
             scheduler.last_epoch = target
             self.lead = None
             return False
 
-        point += counts.start
+        point = counts.start + distance
         # If the old point still has the saved rate, the schedule does not depend on the size. A rising rate does not
         # show that, because most warm-ups have a fixed length anyway.
         is_fixed = math.isclose(point, old_point) and rate_at(point + 1) <= rate_at(point)
@@ -115,28 +127,23 @@ class SteppedSchedule(Schedule):
         return is_moved
 
     def _step_to_rate(self, target: int, end: int | None, saved_state: Any, saved_groups: list[dict[str, Any]]) -> bool:
-        """Step the scheduler to the count that gives the saved rate, and return whether there is one.
-
-        It runs from count 0 up to three times: to list the rates near `target`, to see whether the old count still
-        gives the saved state, in which case the schedule does not depend on the size, and to reach the new count.
-        """
+        """Step the scheduler to the count that gives the saved rate, and return whether there is one."""
         old_count = self.count
         saved_rate = self._rate()
-        counts = _counts_to_search(old_count, target, end)
+        counts = counts_to_search(old_count, target, end)
 
         self._rewind(saved_state, saved_groups)
-        rates = _collect(map(self._step_until, counts))
-        point = _find_point(rates, saved_rate, target - counts.start)
+        distance = find_point(self._step_until, saved_rate, counts, target)
 
+        # If the old count still gives the saved state, the schedule does not depend on the size.
         self._rewind(saved_state, saved_groups)
-        has_old_rate = any(math.isclose(rate, saved_rate) for rate in _collect(map(self._step_until, [old_count])))
-        if has_old_rate and self.scheduler.state_dict() == saved_state:
+        if self._reaches(old_count, saved_rate) and self.scheduler.state_dict() == saved_state:
             return True
-        if point is None:
+        if distance is None:
             return False
 
-        count = counts.start + round(point)
-        if abs(count - target) <= _ROUNDING_STEPS:  # OneCycleLR raises if it gets one step too many
+        count = counts.start + round(distance)
+        if abs(count - target) <= ROUNDING_STEPS:  # OneCycleLR raises if it gets one step too many
             count = target
         self._rewind(saved_state, saved_groups)
         self._step_until(count)
@@ -153,6 +160,11 @@ class SteppedSchedule(Schedule):
             scale = saved["initial_lr"] / built["initial_lr"] if built.get("initial_lr") else 1
             groups.append({"lr": built["lr"] * scale})
         self._write_groups(groups)
+
+    def _reaches(self, count: int, rate: float) -> bool:
+        """Step to `count`, and return whether that raises no error and gives `rate`."""
+        rates = collect_rates(map(self._step_until, [count]))
+        return bool(rates) and math.isclose(rates[0], rate)
 
     def _step_until(self, count: int) -> float:
         for _ in range(count - self.count):
@@ -174,36 +186,6 @@ class SteppedSchedule(Schedule):
                     group[name].fill_(value)
                 else:
                     group[name] = value
-
-
-def _counts_to_search(old_point: float, target: int, end: int | None) -> range:
-    """Return the counts at which the new schedule may have the saved rate, with a margin for rounding."""
-    points = [old_point, target]
-    if end is not None and 2 * target > end:  # a final decay of fixed length has as many steps left as before
-        points.append(max(end / 2, end - (end - target) * old_point / target))
-    first = math.floor(min(points)) - _ROUNDING_STEPS
-    last = math.ceil(max(points)) + _ROUNDING_STEPS
-    return range(max(0, first), last + 1)
-
-
-def _collect(rates: Iterable[float]) -> list[float]:
-    """List the rates up to the first error. Beyond its end, a schedule may raise or give a complex number."""
-    collected = []
-    try:
-        for rate in rates:
-            collected.append(rate)  # noqa: PERF402 - those before an error count
-    except (ValueError, LookupError, ArithmeticError, AssertionError, TypeError):
-        pass
-    return collected
-
-
-def _find_point(rates: list[float], rate: float, preferred: int) -> float | None:
-    point = find_rate(rates, rate, preferred)
-    if point is None and rates:
-        closest = min(rates, key=lambda other: abs(other - rate))
-        if math.isclose(closest, rate, rel_tol=_RATE_TOLERANCE):
-            return find_rate(rates, closest, preferred)
-    return point
 
 
 def _read_ahead(function: Callable[[int], float], lead: Lead, count: int) -> float:
