@@ -12,7 +12,6 @@ left out of a save.
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
@@ -21,22 +20,20 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
-from zrun.core.strings.formatting import format_list
 from zrun.restart.saves.cadence import Countdown, EverySteps
 from zrun.restart.saves.save_interval import OtherSave, SaveClock
 from zrun.state import first_node
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
-from zrun.state.components.replicas import Divergence
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import space
 from zrun.state.disk.space import Retention
-from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
 from zrun.state.saves import stages
 from zrun.state.saves.frozen_saves import FrozenSaves
+from zrun.state.saves.save_reports import SaveReports
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors import allowance
 from zrun.watch.errors.phases import in_phase
@@ -47,13 +44,9 @@ from zrun.watch.steps.training import training_of
 
 FAILURES_IN_A_ROW: Final = 3
 """After this many consecutive failed saves the ranks raise, because further training would be lost."""
-_SLOW_RATIO: Final = 2.0
-"""Warn when a save takes this many times the checkpoint interval."""
-_WAITED_S: Final = 1.0
-"""Do not warn before training has waited this long for saves in total."""
 _WARN_EVERY_S: Final = 30.0
-_VOTE_LATE: Final = 2
-"""The vote in `agreed` of a rank that cannot wait. The others vote 0 if they are ready, and 1 if not."""
+_READY, _NOT_READY, _LATE = range(3)
+"""A rank's vote on saving the current step."""
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
 _AWAITED_BYTES: Final = 32 << 20
@@ -65,34 +58,6 @@ Reusable = Callable[[], tuple[CapturedState | None, HostCopy | None]]
 """Returns what a snapshot of the step to save has already captured and copied. Collective."""
 
 
-class NoCheckpoints:
-    """Stands in for CheckpointManager if the job has no checkpoint directory."""
-
-    on_end: Callable[[SaveOutcome], object] | None = None
-    unshared = False
-    frozen: FrozenSaves | None = None
-
-    def preview(self) -> Progress | None: ...
-
-    def detect_stages(self, data_rank: int) -> bool | None: ...
-
-    def restore(self, *_: object) -> RestoreResult:
-        return RestoreResult(None, None)
-
-    def memory(self, _resumed: int) -> NoMemoryTier:
-        return NoMemoryTier()
-
-    def due(self, *_: object) -> bool | None: ...
-
-    def agreed(self, **_: bool) -> bool:
-        return True
-
-    def save(self, *_: object, **__: object) -> bool:
-        return False
-
-    attach = adopt = claim = initial = save_now = save_again = skip = finish = abandon = save
-
-
 class CheckpointManager:
     """One rank's checkpoints in `directory`. The rank and world size are those of the default process group.
 
@@ -102,7 +67,7 @@ class CheckpointManager:
 
     One save goes through three steps, and only one is in flight at a time:
 
-    1. `_request` has the Checkpointer (`_checkpoints`) copy the state, and start a thread that writes it.
+    1. `_request` has the Checkpointer copy the state, and start a thread that writes it.
     2. That thread ends by calling `_report_outcome`, so the agent hears of the result at once.
     3. `_wait_and_record` takes the result on the training thread, often only at the next save. Only then does it
        count in `_saved_step` or `_failures`, so these change at the same step on all ranks.
@@ -137,23 +102,18 @@ class CheckpointManager:
         self._failures = 0
         self._last_error: CheckpointError | None = None
         self._requested_at = time.monotonic()
-        self._cadence_s = 0.0
-        """Training time from the last request to the moment at which the next save was due."""
-        self._warning_ratio = _SLOW_RATIO
-        """The ratio of a save's duration to the interval above which the next warning is given."""
-        self._waited_s = 0.0
 
         self._job = env.get(env.JOB) or "local"
         self._memory_only = False
         """The state is sharded over nodes that share no directory, so there are only snapshots."""
         self._directory = parse_location(directory)
-        self._diverged = False
+        self._reports = SaveReports(context, self._directory, rank)
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
         """This rank's pipeline stage and the number of stages, or None unless the ranks hold different stages."""
 
-        self._checkpoints = Checkpointer(
+        self._checkpointer = Checkpointer(
             self._directory,
             job=self._job,
             name=env.get(env.NAME) or "local",
@@ -168,19 +128,17 @@ class CheckpointManager:
             keep_every_steps=settings.keep_every_steps,
             on_end=self._report_outcome,
             committed=settings.committed,
-            on_divergence=self._report_divergence,
-            on_misfit=self._report_misfit,
+            on_divergence=self._reports.divergence,
+            on_misfit=self._reports.misfit,
             aborted=groups.aborted.is_set,
             finite_loss=recorder_of(context).finite_loss,
         )
-        self.frozen = FrozenSaves(context, self._checkpoints)
-        self._retention_to_check: Retention | None = None
-        """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
+        self.frozen = FrozenSaves(context, self._checkpointer)
 
         if settings.rollback_step is not None and not self._training.has_restored:
-            self._checkpoints.roll_back(settings.rollback_step)
-        self._consensus = self._checkpoints.consensus
-        self.unshared = self._checkpoints.unshared
+            self._checkpointer.roll_back(settings.rollback_step)
+        self._consensus = self._checkpointer.consensus
+        self.unshared = self._checkpointer.unshared
         """Whether the nodes do not all see the same checkpoint directory."""
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
@@ -194,17 +152,17 @@ class CheckpointManager:
         """Replace a manager of this process, whose connections are closed."""
         self._claimed = previous._claimed  # noqa: SLF001 - of this class
         self._previewed = previous._previewed  # noqa: SLF001
-        self._checkpoints.take_over(previous._checkpoints)  # noqa: SLF001
+        self._checkpointer.take_over(previous._checkpointer)  # noqa: SLF001
 
     def _watch_budget(self, _at_boundary: bool) -> None:
         """A poller that frees the staging buffers between steps, if the node's memory budget wants them back."""
         if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:
-            self._checkpoints.release_buffers()
+            self._checkpointer.release_buffers()
 
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""
         if not self._training.has_restored:
-            self._previewed = self._checkpoints.preview(self._settings.resume)
+            self._previewed = self._checkpointer.preview(self._settings.resume)
         return self._previewed
 
     def detect_stages(self, data_rank: int) -> bool:
@@ -213,22 +171,6 @@ class CheckpointManager:
             index, count = stages.find_stage(self._train_state, data_rank, self._consensus)
             self._stage = (index, count) if count > 1 else None
         return self._stage is not None
-
-    def _load(self) -> RestoreResult:
-        """Restore the state. In a pipeline, each tensor's saved name includes its stage.
-
-        A checkpoint of a whole model, or of zrun 0.1.0, has no stage in its names. The stage is then set only after the
-        load, for later saves.
-        """
-        by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
-        if self._stage is not None and by_stage:
-            self._train_state.set_stage(*self._stage)
-        restored = self._checkpoints.restore(self._train_state, self._settings.resume, self._fingerprint)
-        if self._stage is not None and not by_stage:
-            self._train_state.set_stage(*self._stage)
-        if restored.progress is not None and restored.progress.step:
-            stages.isolate_shape_inference()
-        return restored
 
     def restore(self, fingerprint: dict[str, Any], total: int | None) -> RestoreResult:
         """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective.
@@ -265,10 +207,26 @@ class CheckpointManager:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
-            self._retention_to_check = keep if fits and self._training.uses_session else None
+            self._reports.retention_to_check = keep if fits and self._training.uses_session else None
 
         self.claim(progress.step if progress else 0)
         self.frozen.begin(restored=progress is not None, from_scratch=True)
+        return restored
+
+    def _load(self) -> RestoreResult:
+        """Restore the state. In a pipeline, each tensor's saved name includes its stage.
+
+        A checkpoint of a whole model, or of zrun 0.1.0, has no stage in its names. The stage is then set only after the
+        load, for later saves.
+        """
+        by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
+        if self._stage is not None and by_stage:
+            self._train_state.set_stage(*self._stage)
+        restored = self._checkpointer.restore(self._train_state, self._settings.resume, self._fingerprint)
+        if self._stage is not None and not by_stage:
+            self._train_state.set_stage(*self._stage)
+        if restored.progress is not None and restored.progress.step:
+            stages.isolate_shape_inference()
         return restored
 
     def attach(self, train_state: TrainState) -> None:
@@ -291,7 +249,7 @@ class CheckpointManager:
     def claim(self, step: int) -> None:
         """Invalidate what earlier attempts have saved beyond `step`. Collective. Only the first call counts."""
         if not self._claimed:
-            self._checkpoints.claim(step)
+            self._checkpointer.claim(step)
             self._claimed = True
             # Only a Session's fingerprint has no id of a training.
             self._training.saves_for_framework = "training" in self._fingerprint
@@ -312,30 +270,8 @@ class CheckpointManager:
         )
         frozen = self.frozen.for_snapshots
         return open_memory_tier(
-            context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory, frozen=frozen
+            context, self._train_state, self._checkpointer, origin, resumed, in_memory=self._in_memory, frozen=frozen
         )
-
-    def _report_divergence(self, diverged: list[Divergence]) -> None:
-        """Report the first difference only: the difference spreads to other tensors as training continues."""
-        if self._diverged:
-            return
-        self._diverged = True
-        more = f" (and {len(diverged) - 1} more)" if len(diverged) > 1 else ""
-        self._context.report_risk(
-            "replicas-diverged",
-            f"replicated weights have diverged: {diverged[0]}{more}",
-            "each rank's weights are now saved separately; look for code that changes weights on some ranks only "
-            "or skips gradient synchronization, and if there is none, test the hardware of these ranks",
-        )
-
-    def _report_misfit(self, misfits: list[str]) -> None:
-        if not self._training.uses_session:  # its audit reports this
-            self._context.report_risk(
-                "model-changed",
-                f"a restarted script could not load zrun's state, because {format_list(misfits, 3)} during training",
-                "Give the model its final parameters before the training begins. Until then, a restart needs a "
-                "checkpoint of the framework.",
-            )
 
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective.
@@ -350,14 +286,16 @@ class CheckpointManager:
             error = first_node.refusal()
             if self._training.uses_session:
                 raise error
-            self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
+            self._reports.warn_on_rank_zero(
+                f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}"
+            )
 
         if not (self._lacks_own_checkpoint and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
             if not self._request(progress, hold_s=_HELD_S):
                 return
-            if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+            if self._from_other_run or max(self._consensus.numbers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES:
                 self._wait_and_record()
 
     def due(self, step: int, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
@@ -369,19 +307,19 @@ class CheckpointManager:
             return False
         settings = self._settings
         # Release an initial checkpoint that was held back for the first step.
-        self._checkpoints.start_writing()
+        self._checkpointer.start_writing()
         self.frozen.step_done()
         self._clock.step_done()
 
         if settings.save_every_auto:
             # A step that `checkpoint.keep.every` retains is saved even if no timed save is due.
-            is_retained_step = not self._training.saves_for_framework and EverySteps(settings.keep_every_steps).due(
-                step
-            )
+            is_retained_step = False
+            if not self._training.saves_for_framework:
+                is_retained_step = EverySteps(settings.keep_every_steps).due(step)
             may_be_due = self._cadence.due(step) or lead_s > 0
             return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_retained_step
         if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
-            self._warn_on_rank_zero(warning)
+            self._reports.warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
     def _is_still_due(self, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
@@ -398,8 +336,9 @@ class CheckpointManager:
     def agreed(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
         with in_phase(self._context, Phase.SAVE):
-            votes = self._consensus.numbers(_VOTE_LATE if late else int(not ready))
-            return _VOTE_LATE in votes or not any(votes)
+            vote = _READY if ready else _NOT_READY
+            votes = self._consensus.numbers(_LATE if late else vote)
+            return _LATE in votes or _NOT_READY not in votes
 
     def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
         """Start a background save of the completed step. Call on all ranks at the same step.
@@ -439,25 +378,29 @@ class CheckpointManager:
         """Wait for the save in progress, if any, and free its copy of the state."""
         with in_phase(self._context, Phase.SAVE):
             self._wait_and_record()
-            self._checkpoints.release_buffers()
+            self._checkpointer.release_buffers()
 
     def abandon(self) -> None:
         """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
-        checkpoints = self._checkpoints
-        if checkpoints.in_flight is not None and not checkpoints.wait(_ABANDONED_AFTER_S):
-            self._context.warn(f"the save of step {checkpoints.in_flight} did not finish in time and was abandoned")
+        checkpointer = self._checkpointer
+        if checkpointer.in_flight is not None and not checkpointer.wait(_ABANDONED_AFTER_S):
+            self._context.warn(f"the save of step {checkpointer.in_flight} did not finish in time and was abandoned")
 
     def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
-        checkpoints = self._checkpoints
+        checkpointer = self._checkpointer
         step = progress.step
         if self._memory_only:
-            self._report_failure(step, first_node.refusal())
+            self._reports.failure(step, first_node.refusal())
             return False
 
-        self._cadence_s = time.monotonic() - self._requested_at
-        waited_s = self._wait_and_record(due=step) if checkpoints.in_flight != step else 0.0
-        if step in (self._saved_step, checkpoints.in_flight):
+        waited_s = 0.0
+        if checkpointer.in_flight != step:
+            due_at = time.monotonic()
+            previous = self._wait_and_record()
+            waited_s = time.monotonic() - due_at
+            self._reports.delay(previous, interval_s=due_at - self._requested_at, waited_s=waited_s)
+        if step in (self._saved_step, checkpointer.in_flight):
             return False
 
         self._requested_at = time.monotonic()
@@ -469,43 +412,32 @@ class CheckpointManager:
         # A snapshot may copy frozen tensors that this save omits, and the save would wait for their digests.
         state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
         try:
-            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)
+            checkpointer.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)
         except CheckpointError as error:
             self._clock.save_failed()
             self._count_failure(error)
-            self._report_failure(step, error)
+            self._reports.failure(step, error)
             return False
         return True
 
-    def _wait_and_record(self, due: int | None = None) -> float:
-        """Wait for the save in progress, and record its result.
-
-        If the save of step `due` is waiting for it, return the seconds of that delay. Otherwise return 0.
-        """
-        checkpoints = self._checkpoints
-        began_at = time.monotonic()
-        while not checkpoints.wait(_WARN_EVERY_S):
-            self._warn_on_rank_zero(
-                f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "
+    def _wait_and_record(self) -> SaveResult | None:
+        """Wait for the save in progress, if any, and record its result. Return that if it has succeeded."""
+        checkpointer = self._checkpointer
+        while not checkpointer.wait(_WARN_EVERY_S):
+            self._reports.warn_on_rank_zero(
+                f"training is waiting for the save of step {checkpointer.in_flight}, which {checkpointer.doing} "
                 f"(started {time.monotonic() - self._requested_at:.0f} s ago)"
             )
 
-        saved = None
         try:
-            saved = checkpoints.settle()
+            saved = checkpointer.settle()
         except CheckpointError as error:
             self._count_failure(error)
-        else:
-            if saved is not None:
-                self._saved_step = saved.step
-                self._failures = 0
-
-        if due is None:
-            return 0.0
-        waited_s = time.monotonic() - began_at
-        self._waited_s += waited_s
-        self._warn_if_slow(saved)
-        return waited_s
+            return None
+        if saved is not None:
+            self._saved_step = saved.step
+            self._failures = 0
+        return saved
 
     def _count_failure(self, error: CheckpointError) -> None:
         if self._training.saves_for_framework and self._settings.save_every_auto:
@@ -519,53 +451,38 @@ class CheckpointManager:
         saved = outcome.saved
         if isinstance(outcome.error, CheckpointError):
             self._clock.save_failed(outcome.write_s if outcome.is_blocking else 0.0)
-            self._report_failure(outcome.step, outcome.error)
+            self._reports.failure(outcome.step, outcome.error)
         elif saved is not None and self._rank == 0:
             self._clock.save_done(outcome.write_s, blocks=outcome.is_blocking)
-            self._context.note(
-                RankEventKind.CHECKPOINT,
-                step=saved.step,
-                batch=outcome.batch,
-                path=str(saved.path),
-                bytes=saved.bytes,
-                seconds=saved.seconds,
-                blocked_s=outcome.blocked_s,
-                pruned=saved.pruned,
-            )
-            self._check_room(saved.bytes)
+            self._reports.success(outcome, saved)
 
         if self.on_end is not None:
             self.on_end(outcome)
 
-    def _check_room(self, saved_bytes: int) -> None:
-        if self._retention_to_check is not None:
-            room = space.measure_after(saved_bytes, self._directory)
-            if shortage := space.describe_shortage(room, self._directory, self._retention_to_check):
-                self._retention_to_check = None
-                self._context.warn(shortage)
 
-    def _report_failure(self, step: int, error: CheckpointError) -> None:
-        hint = f" ({error.hint})" if error.hint else ""
-        self._context.note(
-            RankEventKind.SAVE_FAILED,
-            step=step,
-            error=f"{error}{hint}",
-            path=str(self._directory),
-            disk_full=isinstance(error, DiskFullError),
-        )
-        self._context.print_warning(f"the save at step {step} failed; training continues: {error}{hint}")
+class NoCheckpoints:
+    """Stands in for CheckpointManager if the job has no checkpoint directory."""
 
-    def _warn_if_slow(self, saved: SaveResult | None) -> None:
-        """Warn about slow saves once, and again whenever they become 50% slower."""
-        if saved is None or self._waited_s < _WAITED_S or saved.seconds <= self._warning_ratio * self._cadence_s:
-            return
-        self._warning_ratio = 1.5 * saved.seconds / self._cadence_s
-        where = f"the disk of {self._directory}" if isinstance(self._directory, Path) else str(self._directory)
-        self._warn_on_rank_zero(
-            f"{where} is slow: the save of step {saved.step} took {saved.seconds:.1f} s, "
-            f"the next one was due after {self._cadence_s:.1f} s; training has waited {self._waited_s:.1f} s for saves"
-        )
+    on_end: Callable[[SaveOutcome], object] | None = None
+    unshared = False
+    frozen: FrozenSaves | None = None
 
-    def _warn_on_rank_zero(self, text: str) -> None:
-        if self._rank == 0:
-            self._context.warn(text)
+    def preview(self) -> Progress | None: ...
+
+    def detect_stages(self, data_rank: int) -> bool | None: ...
+
+    def restore(self, *_: object) -> RestoreResult:
+        return RestoreResult(None, None)
+
+    def memory(self, _resumed: int) -> NoMemoryTier:
+        return NoMemoryTier()
+
+    def due(self, *_: object) -> bool | None: ...
+
+    def agreed(self, **_: bool) -> bool:
+        return True
+
+    def save(self, *_: object, **__: object) -> bool:
+        return False
+
+    attach = adopt = claim = initial = save_now = save_again = skip = finish = abandon = save
