@@ -26,7 +26,8 @@ from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress, SaveOutcome
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
-from zrun.state.resume.cache import Cache, frugal
+from zrun.state.resume.cache import Cache
+from zrun.state.resume.cache_settings import frugal
 from zrun.state.saves.saving import NoCheckpoints
 from zrun.watch.errors import failed_writes, report
 from zrun.watch.rank.metrics import recorder_of

@@ -13,7 +13,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.state.components import rng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
-from zrun.state.resume.cache import frugal
+from zrun.state.resume.cache_settings import frugal
 from zrun.state.resume.managed_state import ManagedTraining
 from zrun.watch.guard import Guard
 from zrun.watch.rank import context

@@ -7,20 +7,14 @@ before each timed checkpoint.
 Ranks and attempts tell each other of a full disk and of requested saves through the *ledger*, a record of events that
 the tracker of the script's files keeps. *Frozen* tensors, which training does not change, may be stored once beside the
 checkpoints. The checkpoints are `unshared` if the nodes do not see the same directory.
-
-The functions before the class adapt the job's settings to this use.
 """
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint import frozen_store, pruning
@@ -28,15 +22,15 @@ from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, Successor
 from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy, find_successor
-from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.state.components.progress import SaveOutcome
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.resume.cache_settings import sets_interval, sets_retention
+from zrun.state.resume.full_disk import FullDisk
 from zrun.state.saves.state_saver import StateSaver
-from zrun.watch.errors import failed_writes
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
@@ -46,31 +40,8 @@ _RESERVED_COPIES: Final = 2
 """Disk space that must remain for the framework's own saves, in checkpoints."""
 _WRITTEN: Final = "cache-written"
 _REQUESTED: Final = "save-requested"
-_FULL: Final = "disk-full"
-_FREED: Final = "disk-freed"
 _DELETED: Final = "cache-deleted"
-"""The five names above are ledger events."""
-_Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
-
-
-def frugal(settings: RankSettings) -> RankSettings:
-    """Replace the defaults, which suit a script without checkpoints of its own, by one timed checkpoint."""
-    settings = replace(settings, resume="auto", save_initial=False, committed=None)
-    if not _sets_interval(settings):
-        settings = replace(settings, save_every_auto=True, save_every_steps=None, save_every_s=None)
-    return settings if _sets_retention(settings) else replace(settings, keep_last=1, keep_every_steps=None)
-
-
-def _sets_interval(settings: RankSettings) -> bool:
-    """Whether the job sets `checkpoint.every`. A job of an earlier release shows that only by an unusual value."""
-    differs = not settings.save_every_auto and settings.save_every_steps != RankSettings().save_every_steps
-    return settings.save_every_explicit or differs
-
-
-def _sets_retention(settings: RankSettings) -> bool:
-    retention = (settings.keep_last, settings.keep_every_steps)
-    usual = RankSettings()
-    return settings.keep_explicit or retention != (usual.keep_last, usual.keep_every_steps)
+"""The three names above are ledger events."""
 
 
 class Cache:
@@ -98,19 +69,18 @@ class Cache:
         settings = context.settings
         default_directory = Path(env.get(env.RUN_DIR), "checkpoints")
         self._enabled = (
-            self._directory == default_directory and not _sets_retention(settings) and settings.rollback_step is None
+            self._directory == default_directory and not sets_retention(settings) and settings.rollback_step is None
         )
         """Whether the checkpoints are a cache. Otherwise they are the user's, and none is deleted here."""
         self._guard = Guard.calling(self._warn_of_error)
         self._tracker = hooks.current()
-        self._has_room = True
+
+        self._has_free_space = True
         self._copies = 0
         """How many checkpoints the disk must have room for."""
-        self._needed = 0
-        """The bytes that one checkpoint needs."""
+        self._checkpoint_bytes = 0
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
-        self._full_disk_entry = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
-        """The ledger's entry for the full disk, until there is room again."""
+        self._full_disk = FullDisk(context, self._directory)
         self._awaits_first = settings.fresh
         """The job was started with --fresh, and zrun has not written a checkpoint since."""
 
@@ -121,45 +91,7 @@ class Cache:
     @property
     def was_full(self) -> bool:
         """Whether the disk has been full, and has shown no room since. Rank 0 answers for all."""
-        return self._enabled and self._context.rank == 0 and self._full_disk_entry is not None
-
-    def _record_full_disk(self) -> None:
-        free = file_system.free_bytes(Path(str(self._directory)))
-        self._full_disk_entry = {"attempt": self._context.attempt, "free": free}
-        self._record(_FULL, free=free)
-
-    def _check_full_disk(self) -> None:
-        """On rank 0: learn of a full disk that another rank has met, and find out whether it has room again."""
-        if self._tracker is not None and self._tracker.ledger.is_written:
-            with suppress(OSError):
-                self._full_disk_entry = _find_full_disk(self._tracker.ledger.read())
-        if self._full_disk_entry is None or not space.measure_after(self._needed, self._directory).fits(self._copies):
-            return
-
-        # If the write failed although space was free, a quota was the cause. Only a test write shows whether that has
-        # eased, and only for its own size. So after a quota, only a new launch tries large checkpoints again.
-        size = self._needed * self._copies
-        was_quota = self._full_disk_entry.get("free", 0) > size
-        is_later_attempt = self._full_disk_entry["attempt"] < self._context.attempt
-        is_new_launch = is_later_attempt and not env.get(env.RESTART_CAUSE).startswith("incident")
-        if was_quota and size > failed_writes.PROBE_BYTES and not is_new_launch:
-            return
-        if failed_writes.lacks_space(Path(str(self._directory)), min(size, failed_writes.PROBE_BYTES)):
-            return
-
-        self._record(_FREED, reports=self._full_disk_entry.get("reports", 0))
-        self._full_disk_entry = None
-        self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
-
-    def training_begins(self, state: TrainState, keep_last: int) -> None:
-        """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
-        # Register the cache as space that can be freed: `_give_way` is called if the script's write finds none.
-        room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
-        if self._context.rank != 0:
-            return
-        frozen = self._saver.checkpoints.frozen
-        self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
-        self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
+        return self._enabled and self._context.rank == 0 and self._full_disk.report is not None
 
     def connect(self) -> None:
         """Call once the checkpoints have been opened."""
@@ -171,29 +103,39 @@ class Cache:
                 is_requested=lambda step: step in self._requested_steps(),
             )
 
+    def training_begins(self, state: TrainState, keep_last: int) -> None:
+        """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
+        # Register the cache as space that can be freed: `_give_way` is called if the script's write finds none.
+        room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
+        if self._context.rank != 0:
+            return
+        frozen = self._saver.checkpoints.frozen
+        self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
+        self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
+
     def _check_room(self, disk: space.Room) -> None:
-        self._needed = disk.needed
-        self._has_room = disk.fits(self._copies)
+        self._checkpoint_bytes = disk.needed
+        self._has_free_space = disk.fits(self._copies)
         if not self.admits():
             lack = f"has {format_size(disk.free)} free and needs {format_size(disk.needed * self._copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
-                f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
+                f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
             )
 
     @property
     def counts_other_saves(self) -> bool:
         """Whether a save of the framework stands in for a timed checkpoint."""
         all_see_it = not self._saver.checkpoints.unshared
-        return self._enabled and all_see_it and not self._awaits_first and not _sets_interval(self._context.settings)
+        return self._enabled and all_see_it and not self._awaits_first and not sets_interval(self._context.settings)
 
     def admits(self) -> bool:
-        """Whether the disk has room for a timed checkpoint."""
+        """Examine the disk again, and return whether it has room for a timed checkpoint."""
         if self._enabled and self._context.rank == 0:
-            self._check_full_disk()
-        if not self._has_room:  # others may have freed space since
-            self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
-        return self._has_room and not self.was_full
+            self._full_disk.check_again(self._checkpoint_bytes, self._copies)
+        if not self._has_free_space:  # others may have freed space since
+            self._has_free_space = space.measure_after(self._checkpoint_bytes, self._directory).fits(self._copies)
+        return self._has_free_space and not self.was_full
 
     def requested(self, step: int) -> None:
         """Record that the user has asked for the checkpoint of `step`. The supervisor's own requests do not count."""
@@ -202,20 +144,23 @@ class Cache:
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Check the room again, and delete what the save supersedes. Runs on the thread that has written it."""
-        trains_on = self._context.rank == 0 and not training_of(self._context).stops.requested()
-        if trains_on and outcome.saved is not None and self._has_room and not self.was_full:
+        if self._context.rank != 0:
+            return
+        trains_on = not training_of(self._context).stops.requested()
+        had_room = self._has_free_space and not self.was_full
+        if trains_on and had_room and outcome.saved is not None:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
 
-        if not self._enabled or self._context.rank != 0:
+        if not self._enabled:
             return
         if isinstance(outcome.error, DiskFullError):
-            self._record_full_disk()
+            self._full_disk.record()
         if (saved := outcome.saved) is None:
             return
 
         self._awaits_first = False
         # The save's own pruning spares the checkpoint that this attempt has resumed from. The cache does not need it.
-        self._delete(Successor(saved.step), _superseded)
+        self._delete(Successor(saved.step), keep_newest=True)
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():
                 self._record(_WRITTEN)
@@ -261,7 +206,7 @@ class Cache:
 
     def _give_way(self) -> None:
         """Delete the cache, because a write of the script has run out of space."""
-        self._record_full_disk()
+        self._full_disk.record()
         self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
         size = self._delete(Occasion.DISK_FULL)
         with self._guard:
@@ -272,8 +217,8 @@ class Cache:
                 "writes no timed ones until there is room"
             )
 
-    def _delete(self, ground: Successor | Occasion, choose: _Choice = list) -> int:
-        """Delete those of the chosen checkpoints that belong to the cache, and return their size.
+    def _delete(self, ground: Successor | Occasion, *, keep_newest: bool = False) -> int:
+        """Delete the checkpoints that belong to the cache, and return their size.
 
         `ground` justifies the deletion: either a newer state that stays, or an occasion such as a full disk.
         """
@@ -281,25 +226,28 @@ class Cache:
         if not self._enabled:
             return size
         with self._guard:
-            for checkpoint in self._find(ground, choose):
+            for checkpoint in self._find(ground, keep_newest=keep_newest):
                 assert checkpoint.manifest is not None
                 # Report it first: a rank that is failing may be ended during a long deletion.
                 self._context.note(RankEventKind.PRUNED, pruned=[checkpoint.step])
-                # `remove` returns whether it has removed the checkpoint.
-                size += checkpoint.manifest.bytes * pruning.remove(self._directory, checkpoint.path)
+                if pruning.remove(self._directory, checkpoint.path):
+                    size += checkpoint.manifest.bytes
             pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
         if size:
             self._record(_DELETED)
         return size
 
-    def _find(self, ground: Successor | Occasion, choose: _Choice = list) -> list[CheckpointInfo]:
-        """Return those of the chosen checkpoints that belong to the cache and may go. Raises OSError."""
+    def _find(self, ground: Successor | Occasion, *, keep_newest: bool = False) -> list[CheckpointInfo]:
+        """Return the checkpoints that belong to the cache and may go. Raises OSError."""
         if not (checkpoints := scan(self._directory, tensors=False)):
             return []
+        if keep_newest:
+            checkpoints = _superseded(checkpoints)
+
         # The checkpoints of a Session have no such key.
         cached = [
             checkpoint
-            for checkpoint in choose(checkpoints)
+            for checkpoint in checkpoints
             if checkpoint.manifest is not None and "training" in checkpoint.manifest.fingerprint
         ]
         return pruning.select_deletable(self._directory, cached, ground, self._requested_steps())
@@ -317,16 +265,3 @@ class Cache:
 def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     """Return the checkpoints that go if only the newest is kept, and no step is protected."""
     return [fate.found for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
-
-
-def _find_full_disk(entries: Sequence[Entry]) -> Entry | None:
-    """Return the newest report of a full disk, or None if the disk has had room since.
-
-    The nodes' entries have no common order. So each `_FREED` entry says how many `reports` it answers, and the disk
-    counts as full if there are more.
-    """
-    reports = [entry for entry in entries if entry["event"] == _FULL]
-    answered = max((entry["reports"] for entry in entries if entry["event"] == _FREED), default=0)
-    if len(reports) <= answered:
-        return None
-    return reports[-1] | {"reports": len(reports)}

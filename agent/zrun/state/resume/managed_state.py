@@ -42,12 +42,12 @@ from zrun.restart.resume.identity import TrainingMatch
 from zrun.restart.resume.source import Saved
 from zrun.restart.saves.extra_saver import ExtraSaver
 from zrun.restart.saves.save_adapter import SaveAdapter
-from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.attributes.attribute_state import AttributeState
 from zrun.state.components import rng
 from zrun.state.components.train_state import TrainState
+from zrun.state.resume.cache_policy import CachePolicy
 from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states, rejected_before
 from zrun.state.saves.state_saver import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
@@ -86,7 +86,7 @@ class _ManagedStage(Enum):
     OFF = "it is not wanted, has stepped aside or failed, or the training has ended"
 
 
-class ManagedTraining(Saver, DiskPolicy):
+class ManagedTraining(Saver):
     """The saver of zrun's own state for one `train()` or `fit()` call on one rank.
 
     The framework's adapter creates it and calls its methods on every rank, in this order:
@@ -99,13 +99,6 @@ class ManagedTraining(Saver, DiskPolicy):
         finish                  after the last step
         close                   in any case
 
-    It works through three objects:
-
-        _checkpoints   the *framework's* checkpoints, which also identify this training
-        _saver         takes and restores *zrun's* snapshots and checkpoints
-        _sequence      is shared by the process's trainings. It has the newest state of earlier attempts, and the step
-                       and values that `_saver` stores. Its `open()` returns the connection among the ranks
-
     The methods do nothing unless it is `active`. `world_size` is the framework's.
     """
 
@@ -114,16 +107,20 @@ class ManagedTraining(Saver, DiskPolicy):
     def __init__(self, checkpoints: FrameworkCheckpoints, world_size: int) -> None:
         self.guard: Guard = Guard.calling(self._fail)
         """Also for the adapter's own code: an error on one rank switches the saving off on all."""
-        self._checkpoints = checkpoints
+        self._framework_checkpoints = checkpoints
         self._context = current_rank()
         self._training = training_of(self._context)
         self._sequence = self._context.part(StateSequence)
+        """Shared by the process's trainings. Its `open()` returns the connection among the ranks."""
         self._saver = self._sequence.saver
+        """Takes and restores zrun's snapshots and checkpoints, of the sequence's `step` and `values`."""
+        self._policy: CachePolicy | None = None
         self._extra_saver: ExtraSaver | None = None
+
         self.id = ""
         self._match = TrainingMatch.BEGINS
-        self._saved: Saved | None = None
-        """The accepted state, which `start` restores. None if the training does not resume from zrun's state."""
+        self._accepted: Saved | None = None
+        """The state that `start` restores. None if the training does not resume from zrun's state."""
         self._reason = NEWEST
         """Why the accepted state is preferred to the framework's checkpoint."""
         self._offered_step = 0
@@ -132,6 +129,7 @@ class ManagedTraining(Saver, DiskPolicy):
         self._restored_step: int | None = None
         """The job's step in the state that `start` has restored."""
         self._generators: dict[str, Any] | None = None
+
         self._state: TrainState | None = None
         self._attribute_state: AttributeState | None = None
         self._framework_step = 0
@@ -189,24 +187,21 @@ class ManagedTraining(Saver, DiskPolicy):
         return None
 
     def _offer(self) -> Candidate | None:
-        """Compare this training with the one that saved the newest state, and act on the match.
-
-        CONTINUES   an earlier attempt began it: offer the state, if it is this training's
-        REPEATS     it comes before the saved training, and is run again: save nothing
-        PRECEDES    it is new, but the saved training may yet be resumed: step aside
-        ABANDONS    it replaces the saved training: report that
-        BEGINS      it is new, or the script asks for another starting point: start afresh
-        """
+        """Have rank 0 compare this training with the one that saved the newest state, and act on the match."""
         sequence = self._sequence
         is_leader = self._context.rank == 0
         ranks = sequence.open()
         run_state = sequence.newest.run_state if sequence.newest is not None else {}
         saved_training_id = run_state.get("training")
-        if is_leader and saved_training_id == self._checkpoints.id and sequence.settings.rollback_step is not None:
-            self._checkpoints.roll_back()
+        if (
+            is_leader
+            and saved_training_id == self._framework_checkpoints.id
+            and sequence.settings.rollback_step is not None
+        ):
+            self._framework_checkpoints.roll_back()
 
-        match = self._checkpoints.match(saved_training_id) if is_leader else None
-        self.id, match = ranks.broadcast_from_rank_zero([self._checkpoints.id, match])
+        match = self._framework_checkpoints.match(saved_training_id) if is_leader else None
+        self.id, match = ranks.broadcast_from_rank_zero([self._framework_checkpoints.id, match])
         if match is None:
             self.step_aside("the training could not be identified")
             return None
@@ -215,11 +210,11 @@ class ManagedTraining(Saver, DiskPolicy):
         if saved_training_id == self.id and self._match is TrainingMatch.CONTINUES:
             self._offered_step = run_state["step"]
             return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
-        if self._match is TrainingMatch.REPEATS:
+        if self._match is TrainingMatch.REPEATS:  # it comes before the saved training, and is run again
             self._stage = _ManagedStage.OFF
-        elif self._match is TrainingMatch.PRECEDES:
+        elif self._match is TrainingMatch.PRECEDES:  # it is new, but the saved training may yet be resumed
             self.step_aside("its saved state belongs to another training of this job")
-        elif is_leader and self._match is TrainingMatch.ABANDONS:
+        elif is_leader and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
             self._context.report_risk(
                 NOT_RESUMED,
                 f"a restart began a training that does not match the one that zrun saved at step {run_state['step']}",
@@ -238,9 +233,9 @@ class ManagedTraining(Saver, DiskPolicy):
         """Have `start` restore the state that `offer` has returned, and return its position."""
         assert self._sequence.newest is not None
         values = self._sequence.newest.run_state
-        self._saved = Saved(values["step"], values["position"])
+        self._accepted = Saved(values["step"], values["position"])
         self._reason = reason
-        return self._saved
+        return self._accepted
 
     def start(
         self, build: Callable[[], TrainingParts], done: int, make_adapter: Callable[[], SaveAdapter] | None
@@ -257,35 +252,15 @@ class ManagedTraining(Saver, DiskPolicy):
             CheckpointError: If the state cannot be restored. zrun then restarts the attempt.
 
         """
-        if self._saved is not None:
-            self._resume(self._saved, build)
+        if self._accepted is not None:
+            self._resume(self._accepted, build)
         elif self.active:
             with self.guard:
                 self._adopt(build, done)
         if self.active and self._state is not None:
             with self.guard:
-                self._run(self._state, make_adapter)
+                self._join_savers(self._state, make_adapter)
         self._report_lost_state()
-
-    def _run(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
-        sequence = self._sequence
-        sequence.cache.training_begins(state, sequence.settings.keep_last)
-        verifier = verifier_of(self._context)
-        # The verifier records the steps after each capture, so that a resume from it can be compared with them.
-        state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
-        # With None, no snapshot is taken of a restored step.
-        self._saver.start_snapshots(None)
-        self._saver.policy = self
-        self._saver.after_snapshot = self._snapshot_frameworks_save
-
-        sequence.newest = None
-        sequence.use = Use.TAKEN
-        self._stage = _ManagedStage.RUNNING
-        self._training.add_saver(self, first=True)
-        if make_adapter is not None:
-            self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
-            self._training.add_saver(self._extra_saver)
-        sigterm.hold_handler(self._context)  # the first read may take long
 
     def _attach(self, build: Callable[[], TrainingParts]) -> tuple[TrainState, str]:
         """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
@@ -299,7 +274,7 @@ class ManagedTraining(Saver, DiskPolicy):
             state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
             strategy = strategy_of(parts.model, parts.optimizers)
             self._attribute_state = parts.attribute_state
-            if self._saved is None:
+            if self._accepted is None:
                 # A trial, which sets `unsavable_reason` if an attribute cannot be saved.
                 parts.attribute_state.state_dict()
                 problem = parts.attribute_state.unsavable_reason
@@ -323,7 +298,9 @@ class ManagedTraining(Saver, DiskPolicy):
         except CheckpointError as error:
             self.step_aside(str(error))
             return
-        self._checkpoints.optimizers_built({} if done else settings.of_groups(state.param_groups()), restored=False)
+        self._framework_checkpoints.optimizers_built(
+            {} if done else settings.of_groups(state.param_groups()), restored=False
+        )
         self._move_to(done, done)
 
         # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
@@ -344,9 +321,8 @@ class ManagedTraining(Saver, DiskPolicy):
             if not self.active:
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
-            self._checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
-            # The state must be this training's. No total of steps is given, and the rank serves as the data rank.
-            restored = self._saver.restore({"training": self.id}, None, strategy, context.rank)
+            self._framework_checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
+            restored = self._saver.restore({"training": self.id}, total=None, strategy=strategy, data_rank=context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
                 f"zrun's state of step {saved.step} turned out to be unusable",
@@ -370,39 +346,59 @@ class ManagedTraining(Saver, DiskPolicy):
         elif context.rank == 0:
             context.say(f"{message}, because {self._reason}")
 
+    def _join_savers(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
+        sequence = self._sequence
+        sequence.cache.training_begins(state, sequence.settings.keep_last)
+        verifier = verifier_of(self._context)
+        # The verifier records the steps after each capture, so that a resume from it can be compared with them.
+        state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
+        # With None, no snapshot is taken of a restored step.
+        self._saver.start_snapshots(None)
+        self._policy = CachePolicy(sequence, self._framework_checkpoints, self._offset)
+        self._saver.policy = self._policy
+        self._saver.after_snapshot = self._snapshot_frameworks_save
+
+        sequence.newest = None
+        sequence.use = Use.TAKEN
+        self._stage = _ManagedStage.RUNNING
+        self._training.add_saver(self, first=True)
+        if make_adapter is not None:
+            self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
+            self._training.add_saver(self._extra_saver)
+        sigterm.hold_handler(self._context)  # the first read may take long
+
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Surround code without which the resume is wrong. An error ends the attempt.
-
-        What later attempts learn depends on the error:
-
-            a resume risk, missing frozen weights, unreadable storage    nothing, because the state may be sound
-            the state is damaged or does not fit (NOT_RESTORABLE)        it is rejected for good
-            another error of zrun's checkpoints, once the load began     nothing
-            any other, such as the script's or a device's (LoadError)    it is recorded, to see whether it recurs
-        """
+        """Surround code without which the resume is wrong. An error ends the attempt."""
         try:
             yield
         except (ResumeRiskError, FrozenMissingError, UnreadableError):
-            raise
+            raise  # these say nothing against the state
         except Exception as error:
-            is_of_checkpoints = isinstance(error, CheckpointError) and not isinstance(error, LoadError)
-            if isinstance(error, CheckpointError) and error.code in NOT_RESTORABLE:
-                reject_earlier_states()
-            elif not (is_of_checkpoints and self._training.has_restored):
-                self._record_error(error)
+            self._tell_later_attempts(error)
             raise CheckpointError(
                 f"zrun could not restore its own state: {describe_error(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
             ) from None  # the report would take the cause's code, which rules a restart out
+
+    def _tell_later_attempts(self, error: Exception) -> None:
+        """Reject a state that is damaged or does not fit. Record other errors, to see whether they recur."""
+        if isinstance(error, CheckpointError):
+            if error.code in NOT_RESTORABLE:
+                reject_earlier_states()
+                return
+            # Once the load has begun, only a LoadError counts, which stands for an error of the script or a device.
+            if self._training.has_restored and not isinstance(error, LoadError):
+                return
+        self._record_error(error)
 
     def _record_error(self, error: Exception) -> None:
         if consensus.is_lost_peer(error):
             return
         has_stepped = self._restored_step is not None and self._training.step > self._restored_step
         with suppress(Exception):  # the error's own code may fail, and must not replace it
-            if self._saved is not None and not has_stepped:
-                failed_restores.record_error(self._saved.step, error, follows_restore=True)
+            if self._accepted is not None and not has_stepped:
+                failed_restores.record_error(self._accepted.step, error, follows_restore=True)
             else:
                 failed_restores.record_error(self._framework_step, error, follows_restore=False)
 
@@ -520,20 +516,6 @@ class ManagedTraining(Saver, DiskPolicy):
     def on_any_rank(self, own: bool) -> bool:
         return self._saver.on_any_rank(own)
 
-    # Overrides of DiskPolicy. `_saver` asks them before it writes a checkpoint that nobody has requested.
-
-    def find_other_save(self) -> OtherSave | None:
-        if not self._sequence.cache.counts_other_saves or (save := self._checkpoints.newest_save()) is None:
-            return None
-        return OtherSave(save.step + self._offset, save.ended_at)
-
-    def wants_timed_save(self) -> bool:
-        """Return whether the cache has room for a checkpoint on every rank."""
-        return not self._sequence.open().on_any_rank(not self._sequence.cache.admits())
-
-    def has_room(self) -> bool:
-        return not self._sequence.open().on_any_rank(self._sequence.cache.was_full)
-
     # After the last step
 
     def interrupted(self) -> bool:
@@ -553,14 +535,17 @@ class ManagedTraining(Saver, DiskPolicy):
             if step > self._framework_step:
                 self._advance(step, position)
                 self._framework_saved = False
-                saver.checkpoints.finish()  # it may be reading the slot
+                saver.checkpoints.finish()  # a save in progress may be reading the snapshot's memory
                 saver.snapshot(last=True)
                 saver.snapshot_now(last=True)
                 saver.save_for_retry()
+
             saver.finish()
             if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
                 with in_phase(self._context, Phase.SAVE):
-                    self._sequence.cache.training_ended(framework_saved=self._checkpoints.newest_step() >= step)
+                    self._sequence.cache.training_ended(
+                        framework_saved=self._framework_checkpoints.newest_step() >= step
+                    )
             self._release()
 
     def close(self) -> None:
@@ -579,7 +564,7 @@ class ManagedTraining(Saver, DiskPolicy):
     def _release(self) -> None:
         if self._is_running:
             self._sequence.use = Use.FREE
-        if self._saver.policy is self:
+        if self._saver.policy is self._policy:
             self._saver.policy = DiskPolicy()
             self._saver.after_snapshot = None
         self._training.remove_saver(self)

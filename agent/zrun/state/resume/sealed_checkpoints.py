@@ -18,11 +18,10 @@ A seal also holds these `facts`:
 
 import functools
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -37,7 +36,7 @@ from zrun.core.storage import reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 from zrun.restart.resume import chooser, rank_files, renamed_weights
-from zrun.restart.resume.chooser import Candidate, CheckpointList, DefectCheck, Origin, Selection
+from zrun.restart.resume.chooser import CheckpointList, DefectCheck, Selection
 from zrun.restart.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
 from zrun.restart.script_saves import hooks
@@ -46,6 +45,7 @@ from zrun.restart.verify.verification import verifier_of
 from zrun.state.components import rng
 from zrun.state.components.ddp_buckets import BucketOrder
 from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.state.resume.sealed_choice import select_checkpoint
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
@@ -54,6 +54,13 @@ from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
+
+
+class _RankFile(NamedTuple):
+    """The outcome of writing a rank's module flags and buffers. Both fields are None if it needs no file."""
+
+    digest: str | None = None
+    error: str | None = None
 
 
 class SealedCheckpoints(Saver):
@@ -95,45 +102,9 @@ class SealedCheckpoints(Saver):
     def choose(
         self, own: CheckpointList, requested: CheckpointList | None, find_defect: DefectCheck, *, reader: bool
     ) -> Selection:
-        """Select the checkpoint to resume from, and rename the damaged newer ones.
-
-        `own` lists the folder into which this job saves; a checkpoint that the job has sealed there comes first.
-        `requested` lists those from which the script asks to start, which may be any job's.
-
-        Rank 0's candidates count, and every rank must find the chosen one complete. `find_defect` checks a checkpoint
-        without a seal. A `reader` verifies every byte instead of only sizes: set it on one rank per file system.
-
-        Raises:
-            CheckpointError: If there are candidates but none is complete, so that a job never starts over by accident.
-
-        """
+        """Select the checkpoint to resume from, and rename the damaged newer ones. See `select_checkpoint`."""
         verifier_of(self.context).use_model(None)  # forget the script's previous training
-        job = env.get(env.JOB)
-        requested_candidates = requested.candidates if requested is not None else []
-        own_candidates = own.candidates if job else []
-        # All ranks adopt rank 0's two listings. Only JSON can be sent, so a candidate travels as [path, step].
-        local_listings = [
-            [[str(candidate.path), candidate.step] for candidate in listing]
-            for listing in (own_candidates, requested_candidates)
-        ]
-        own_pairs, requested_pairs = self.consensus.broadcast_from_rank_zero(local_listings)
-        own_steps = {Path(path): step for path, step in own_pairs}
-        requested_steps = {Path(path): step for path, step in requested_pairs}
-
-        foreign = {path for paths in self.consensus.gather(_not_sealed_by_job(own_steps, job)) for path in paths}
-        candidates = [
-            Candidate(path, step, Origin.JOB if path in own_steps and str(path) not in foreign else Origin.OTHER)
-            for path, step in (own_steps | requested_steps).items()
-        ]
-
-        chosen = chooser.select(
-            candidates, list(requested_steps), functools.partial(self._inspect, find_defect, reader=reader)
-        )
-        if chosen.path is None and chosen.skipped:
-            source = requested or own
-            defects = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
-            raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
-
+        chosen = select_checkpoint(self.consensus, own, requested, find_defect, reader=reader)
         if self.rank == 0:
             for text in chooser.rename_skipped(chosen):
                 self.context.warn(text)
@@ -143,19 +114,6 @@ class SealedCheckpoints(Saver):
             hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         self.barrier()
         return chosen
-
-    def _inspect(self, find_defect: DefectCheck, candidate: Candidate, *, reader: bool) -> Candidate:
-        """Return the candidate with its seal, and with the defects that any rank has found. Collective."""
-        sealed = None
-
-        def check(path: Path) -> str | None:
-            nonlocal sealed
-            sealed = seal.read(path)
-            return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
-
-        problems = self.consensus.problems(chooser.inspected_for_resume(check, candidate).defect)
-        defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
-        return replace(candidate, defect=defect or None, seal=sealed)
 
     def take_seed(self, chosen: Selection, seed: int) -> None:
         """Use the checkpoint's seed, or else `seed`. Call before creating an iterator, because workers prefetch."""
@@ -168,13 +126,11 @@ class SealedCheckpoints(Saver):
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
         for index, order in enumerate(self._bucket_orders):
-            # `obstacle` says why this DDP cannot resume exactly. `resume` restores its buckets, and may warn too.
-            for text in (
-                order.obstacle(),
-                order.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
-            ):
-                if text:
-                    self.warn(text)
+            why_inexact = [order.obstacle()]
+            if index < len(saved_buckets):
+                why_inexact.append(order.resume(saved_buckets[index]))
+            for reason in filter(None, why_inexact):
+                self.warn(reason)
 
         if chosen.seal is not None and chosen.seal.world_size != self.world_size:
             self.warn(
@@ -307,24 +263,15 @@ class SealedCheckpoints(Saver):
                 "arrivals": [order.state() for order in self._bucket_orders],
                 "ranks": self.consensus.gather(own),
             }
-            # Each rank adds its file of flags and buffers. The seal is written only if none of them has failed.
-            file_digests, file_errors = zip(*self.consensus.gather(self._write_rank_file(checkpoint)), strict=True)
-            if any(file_digests):
-                facts["rank_files"] = list(file_digests)
+            files = [_RankFile(*fields) for fields in self.consensus.gather(self._write_rank_file(checkpoint))]
+            if any(file.digest for file in files):
+                facts["rank_files"] = [file.digest for file in files]
 
-            local_error = file_errors[self.rank]
+            local_error = files[self.rank].error
             sealed = None
-            if writer and not any(file_errors):
+            if writer and not any(file.error for file in files):
                 try:
-                    # `close` computes the checksums and writes the seal.
-                    sealed = seal.close(
-                        checkpoint,
-                        job=env.get(env.JOB) or "local",
-                        attempt=self.context.attempt,
-                        step=step,
-                        world_size=self.world_size,
-                        facts=facts,
-                    )
+                    sealed = self._write_seal(checkpoint, step, facts)
                 except OSError as error:
                     local_error = f"{error.filename or checkpoint}: {error.strerror or error}"
             rank_outcomes = self.consensus.gather([local_error, sealed is not None])
@@ -334,18 +281,26 @@ class SealedCheckpoints(Saver):
             text = "; ".join(all_errors)
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
             self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
-        elif self.rank == 0 and sealed is not None:
+            return
+
+        if self.rank == 0 and sealed is not None:
             self._report_saved(checkpoint, sealed, started_at)
-        if not all_errors and any(is_sealed for _, is_sealed in rank_outcomes):
+        if any(is_sealed for _, is_sealed in rank_outcomes):
             self._sealed_step = self._training.step
 
-    def _write_rank_file(self, checkpoint: Path) -> tuple[str | None, str | None]:
-        """Write this rank's file. Return (digest, None), (None, error text), or (None, None) if it needs no file."""
+    def _write_rank_file(self, checkpoint: Path) -> _RankFile:
         changes = [self._guard.wrap(model.capture)() or {} for model in self._models]
+        if not any(changes):
+            return _RankFile()
         try:
-            return (rank_files.write(checkpoint, self.rank, changes) if any(changes) else None), None
+            return _RankFile(digest=rank_files.write(checkpoint, self.rank, changes))
         except OSError as error:
-            return None, str(error)
+            return _RankFile(error=str(error))
+
+    def _write_seal(self, checkpoint: Path, step: int, facts: dict[str, Any]) -> Seal:
+        job = env.get(env.JOB) or "local"
+        attempt = self.context.attempt
+        return seal.close(checkpoint, job=job, attempt=attempt, step=step, world_size=self.world_size, facts=facts)
 
     def _report_saved(self, checkpoint: Path, sealed: Seal, started_at: float) -> None:
         seconds = time.monotonic() - started_at
@@ -360,19 +315,6 @@ class SealedCheckpoints(Saver):
             blocked_s=seconds,
             pruned=[],
         )
-
-
-def _not_sealed_by_job(paths: Iterable[Path], job: str) -> list[str]:
-    """Return the checkpoints that this job has not sealed."""
-    return [str(path) for path in paths if reads.insist(path, functools.partial(_is_foreign, path, job))]
-
-
-def _is_foreign(path: Path, job: str) -> bool:
-    try:
-        sealed = seal.read(path)
-    except (CheckpointError, *reads.ABSENT):  # it may be this job's, so it is reported as damaged
-        return False
-    return sealed is None or sealed.job != job
 
 
 def ddp_of(model: Any) -> list[Any]:

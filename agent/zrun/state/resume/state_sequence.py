@@ -18,7 +18,8 @@ from zrun.core.batches.data_cursor import DataCursor
 from zrun.restart.script_saves import hooks
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.state.resume.cache import Cache, frugal
+from zrun.state.resume.cache import Cache
+from zrun.state.resume.cache_settings import frugal
 from zrun.state.saves.state_saver import StateSaver
 from zrun.watch.rank import tree
 from zrun.watch.rank.consensus import Consensus
