@@ -21,8 +21,8 @@ class DiskSurvey(TypedDict, total=False):
 
     newest: int | None
     """The step of the newest checkpoint."""
-    claims: list[tuple[int, int]]
-    """Each attempt, with the step from which it has resumed."""
+    claims: list[tuple[int, int | None]]
+    """Each attempt, with the step from which it has resumed, if that is known."""
     written: list[int] | None
     """The key of the snapshot from which that checkpoint was written, if it was."""
     error: str
