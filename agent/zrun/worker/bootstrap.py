@@ -27,6 +27,7 @@ from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.watch import hook_installer
 from zrun.watch.errors import hook_frames
 from zrun.watch.errors import report as errors_report
+from zrun.watch.errors.interruptions import retry_if_interrupted
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.process.script_children import ScriptChildren
@@ -195,7 +196,7 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
         refusal = host.failure() or script_hooks_of(rank).refusal(error)
     if refusal:
         error.__traceback__ = without_our_frames(error)
-    errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
+    retry_if_interrupted(partial(_report_exit, rank, refusal or error))
 
     if isinstance(error, SystemExit):
         return SystemExit(error.code or 1) if refusal else error

@@ -20,7 +20,7 @@ from torch._utils import ExceptionWrapper
 
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.errors import failed_requests, samples
+from zrun.watch.errors import failed_requests, sample_hooks
 from zrun.watch.errors.report import describe
 from zrun.watch.hook_installer import install_feature
 from zrun.watch.rank.context import RankContext
@@ -257,9 +257,9 @@ def test_a_forked_worker_passes_on_a_cause_that_the_traceback_hides():
     try:
         hide_error()
     except ValueError:
-        samples._wrap(ExceptionWrapper.__init__, wrapper)
+        sample_hooks._wrap(ExceptionWrapper.__init__, wrapper)
     with pytest.raises(ValueError, match="cannot load") as raised:
-        samples._reraise(ExceptionWrapper.reraise, wrapper)
+        sample_hooks._reraise(ExceptionWrapper.reraise, wrapper)
     assert describe(raised.value)["outage"] == "storage"
 
 

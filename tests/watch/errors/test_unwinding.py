@@ -8,7 +8,7 @@ from tests.support.watch.unwinding import calls_the_script, judged
 
 from zrun.core.support import rank_limitation
 from zrun.watch.errors import unwinding
-from zrun.watch.errors.bytecode import disassemble
+from zrun.watch.errors.bytecode.disassembly import disassemble
 
 LEAVES = {
     "finally": """
@@ -480,7 +480,7 @@ def test_the_exception_table_is_read_as_python_reads_it() -> None:
 
     function = disassemble(guarded.__code__)
     first = function.handlers[0]
-    assert function.code[function.number_from(first.target)].opname == "PUSH_EXC_INFO"
+    assert function.instructions[function.index_from(first.target)].opname == "PUSH_EXC_INFO"
     assert function.handler_of(first.start) == function.handler_of(first.end - 2) == first.target
     assert function.handler_of(first.end) != first.target
     assert function.handler_of(len(guarded.__code__.co_code)) is None

@@ -1,6 +1,6 @@
 """Finds out whether a write of the script has failed for lack of space. Only an errno or a probe can say that.
 
-torch and NumPy report a failed write without its errno, so their messages may as well mean that the storage is away.
+torch and NumPy report a failed write without its errno, so their messages may as well mean unreachable storage.
 
 A *probe* settles that: it writes a temporary file beside the one that has failed, and looks at its own errno.
 """
@@ -124,7 +124,7 @@ def lacks_space(folder: Path, size: int = PROBE_BYTES) -> bool:
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 refused.set()
 
-    # Storage that is away can block the write forever.
+    # Unreachable storage can block the write forever.
     thread = threading.Thread(target=probe, name="zrun-space-probe", daemon=True)
     thread.start()
     thread.join(_PROBE_WITHIN_S)

@@ -35,6 +35,14 @@ def parse(text: str) -> RemoteFailure | None:
     return _parse_last(match[1].rstrip())
 
 
+def reraised_failure(error: BaseException) -> RemoteFailure | None:
+    """Extract the error that torch re-raised from another process.
+
+    Its type may differ from that of `error`, because some types cannot be constructed from a message alone.
+    """
+    return parse(message_of(error)) if error.args else None
+
+
 def printed_chain(error: BaseException) -> list[RemoteFailure]:
     """Return the chain, root first, whose traceback torch or a process pool has put into `error` or its cause."""
     if error.__cause__ is not None and carries_text(error.__cause__):

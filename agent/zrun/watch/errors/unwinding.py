@@ -1,7 +1,7 @@
 """Determines, from another thread, whether an exception that is still unwinding is certain to end the script.
 
 The outermost frame of its traceback is the one whose handler is running. Each frame from there to the script's caller
-is analyzed by bytecode.py. An `except` that may match, an `__exit__` that may suppress the exception, or anything not
+is analyzed by bytecode/. An `except` that may match, an `__exit__` that may suppress the exception, or anything not
 understood makes the outcome uncertain, and zrun then does not act on it.
 
 A rank that raises may spend minutes in `finally`, and ending the attempt early is right only if nothing will catch the
@@ -21,14 +21,17 @@ from types import CodeType, FrameType
 from typing import Any, Final
 
 from zrun.core import support
-from zrun.watch.errors.bytecode import FlowAnalysis, Names, Propagation, always_returns_false, disassemble
+from zrun.watch.errors.bytecode.context_managers import always_returns_false
+from zrun.watch.errors.bytecode.disassembly import disassemble
+from zrun.watch.errors.bytecode.evaluation import Names
+from zrun.watch.errors.bytecode.flow import FlowAnalysis, Propagation
 
 LIMITATION: Final = support.rank_limitation(support.own_python())
 """Set on a Python whose bytecode the analysis was not tested on. Every outcome is then uncertain."""
 FOR_CONTROL: Final = (StopIteration, StopAsyncIteration, GeneratorExit)
 """The exceptions that steer iterators and generators, and are no errors."""
 _ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_ITERABLE_COROUTINE
-_MANAGER_EXIT: Final = contextlib._GeneratorContextManager.__exit__.__code__  # noqa: SLF001 - identifies its frame
+_CONTEXTMANAGER_EXIT: Final = contextlib._GeneratorContextManager.__exit__.__code__  # noqa: SLF001 - identifies its frame
 """The code of the `__exit__` of every `@contextmanager`, which throws the exception into the generator."""
 
 
@@ -72,32 +75,23 @@ def predict_safely(error: BaseException, thread: int, script: CodeType) -> Outco
 
 
 def _analyze_stack(error: BaseException, innermost: FrameType | None, script: CodeType) -> Outcome:
-    """Find the frame whose handler is running, and follow the exception from there out to the script's caller.
-
-    `called` is always the frame that `frame` has called. `how` says whether the exception certainly leaves the frames
-    so far, and whether another may have replaced it.
-    """
+    """Find the frame whose handler is running, and follow the exception from there."""
     trace = error.__traceback__
-    frame = innermost
-    called = None
-    while trace is not None and frame is not None and frame is not trace.tb_frame:
-        frame, called = frame.f_back, frame
-    if trace is None or frame is None:
+    if trace is None:
         return Outcome.OPEN
 
-    how = _analyze_handler(frame, called, error)
-    if how is Propagation.MAY_NOT:
-        return Outcome.CAUGHT
+    frame = innermost
+    called = None
+    while frame is not None and frame is not trace.tb_frame:
+        called = frame
+        frame = frame.f_back
+    if frame is None:
+        return Outcome.OPEN
 
-    while frame.f_code is not script:
-        if frame.f_code.co_flags & _ASYNC or frame.f_code.co_name == "__del__" or frame.f_back is None:
-            return Outcome.OPEN
-        frame, called = frame.f_back, frame
-        if frame.f_code is not script:
-            how = _analyze_caller(frame, called, error, how)
-        if how is Propagation.MAY_NOT:
-            return Outcome.OPEN
-    return Outcome.LEAVES
+    propagation = _analyze_handler(frame, called, error)
+    if propagation is Propagation.MAY_BE_CAUGHT:
+        return Outcome.CAUGHT
+    return _follow_through_callers(frame, error, propagation, script)
 
 
 def _analysis(frame: FrameType, error: BaseException) -> FlowAnalysis:
@@ -105,34 +99,57 @@ def _analysis(frame: FrameType, error: BaseException) -> FlowAnalysis:
 
 
 def _analyze_handler(frame: FrameType, called: FrameType | None, error: BaseException) -> Propagation:
-    """Analyze the frame whose handler is running."""
-    if frame.f_code is _MANAGER_EXIT:
-        return Propagation.MAY_NOT
-    # If a `with` statement is running an `__exit__` that cannot suppress the exception, go on from its return.
-    exit_method = called.f_code if called is not None and called.f_code.co_name == "__exit__" else None
-    if (
-        exit_method is not None
-        and exit_method is not _MANAGER_EXIT
-        and _in_exit(frame)
-        and always_returns_false(exit_method)
-    ):
-        return _analysis(frame, error).after_exit_at(frame.f_lasti, Propagation.ITSELF)
-    return _analysis(frame, error).handled_at(frame.f_lasti, Propagation.ITSELF)
+    """Analyze the frame whose handler is running. `called` is the frame that this handler has called, if any."""
+    if frame.f_code is _CONTEXTMANAGER_EXIT:
+        return Propagation.MAY_BE_CAUGHT
+    if called is not None and _calls_harmless_exit(frame, called.f_code):
+        return _analysis(frame, error).after_exit_at(frame.f_lasti, Propagation.LEAVES)
+    return _analysis(frame, error).handled_at(frame.f_lasti, Propagation.LEAVES)
 
 
-def _analyze_caller(frame: FrameType, called: FrameType, error: BaseException, how: Propagation) -> Propagation:
+def _calls_harmless_exit(frame: FrameType, called: CodeType) -> bool:
+    """Return whether a `with` statement is running an `__exit__` that cannot suppress the exception."""
+    if called.co_name != "__exit__" or called is _CONTEXTMANAGER_EXIT:
+        return False
+    return _in_exit(frame) and always_returns_false(called)
+
+
+def _follow_through_callers(
+    frame: FrameType, error: BaseException, propagation: Propagation, script: CodeType
+) -> Outcome:
+    """Follow an exception that is certain to leave `frame`, out to the script's caller."""
+    while frame.f_code is not script:
+        caller = frame.f_back
+        # An event loop may keep a coroutine's exception, and Python ignores a destructor's.
+        if frame.f_code.co_flags & _ASYNC or frame.f_code.co_name == "__del__" or caller is None:
+            return Outcome.OPEN
+        if caller.f_code is script:
+            break
+
+        propagation = _analyze_caller(caller, frame, error, propagation)
+        if propagation is Propagation.MAY_BE_CAUGHT:
+            return Outcome.OPEN
+        frame = caller
+    return Outcome.LEAVES
+
+
+def _analyze_caller(frame: FrameType, called: FrameType, error: BaseException, propagation: Propagation) -> Propagation:
     """Analyze `frame` for an exception that propagates from its callee `called`."""
-    if frame.f_code is _MANAGER_EXIT:
-        return how  # the @contextmanager generator propagated it, so its __exit__ does too
-    if how is Propagation.ITSELF and called.f_code is _MANAGER_EXIT and _in_exit(frame):
-        return _analysis(frame, error).after_exit_at(frame.f_lasti, how)
+    if frame.f_code is _CONTEXTMANAGER_EXIT:
+        return propagation  # the @contextmanager generator propagated it, so its __exit__ does too
+    if propagation is Propagation.LEAVES and called.f_code is _CONTEXTMANAGER_EXIT and _in_exit(frame):
+        return _analysis(frame, error).after_exit_at(frame.f_lasti, propagation)
     analysis = _analysis(frame, error)
-    if analysis.taken_by_c(frame.f_lasti, called.f_code, how):
-        return Propagation.MAY_NOT
-    return analysis.raised_at(frame.f_lasti, how)
+    if analysis.interpreter_may_consume(frame.f_lasti, called.f_code, propagation):
+        return Propagation.MAY_BE_CAUGHT
+    return analysis.raised_at(frame.f_lasti, propagation)
 
 
 def _in_exit(frame: FrameType) -> bool:
     """Return whether the frame is calling the `__exit__` of a `with` statement, because of an exception."""
     function = disassemble(frame.f_code)
-    return function.code[function.number_at(frame.f_lasti)].opname == "WITH_EXCEPT_START"
+    return function.instructions[function.index_at(frame.f_lasti)].opname == "WITH_EXCEPT_START"
+
+
+def _analysis(frame: FrameType, error: BaseException) -> FlowAnalysis:
+    return FlowAnalysis(frame.f_code, Names.of_frame(frame), error)

@@ -30,7 +30,7 @@ _RECHECK_S: Final = 0.02
 class Watcher:
     """Reports an exception seen in two consecutive polls, and later whether it is fatal or was handled.
 
-    It holds no reference to an exception between polls, because frames keep tensors alive.
+    Between polls, it knows an exception only by a serial number, because its frames would keep tensors alive.
 
     After the preliminary report, the agent gets these events:
 
@@ -50,7 +50,8 @@ class Watcher:
         self._main_thread_id = threading.main_thread().ident or 0
         self._last_serial = 0
         """The serial number of the exception that the previous poll saw, or 0."""
-        self._fatal_serial = self._caught_serial = 0
+        self._fatal_serial = 0
+        self._caught_serial = 0
         """The serial numbers of the exceptions that were last reported as fatal and as caught."""
         self._analyzed: tuple[int, ...] = ()
         """The exception and its position at the last analysis, which is repeated only once they change."""
@@ -98,10 +99,8 @@ class Watcher:
         error = unwinding.in_flight(self._main_thread_id)
         if isinstance(error, GeneratorExit):
             return  # a generator was closed, perhaps by `break`, which may hide another exception
-        if self._rank.over or self._rank.catches_errors or (error is not None and not report.is_failure(error)):
+        if error is not None and not self._is_reportable(error):
             error = None
-        if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
-            error = None  # a breakpoint in an except clause: the rank must live until the user continues
 
         serial = 0 if error is None else report.serial_of(error)
         has_changed = serial != self._last_serial
@@ -112,26 +111,46 @@ class Watcher:
             return
 
         if error is not None:
-            self._report_exception(error)
+            self._report_exception(error, serial)
+            self._report_outcome(error, serial)
         elif self._rank.reported_error and not self._rank.over:
-            # The exception that was reported is gone, so its report is withdrawn.
-            self._rank.reported_error = self._fatal_serial = self._caught_serial = 0
-            self._rank.note(RankEventKind.HANDLED)
+            self._withdraw_report()
 
-    def _report_exception(self, error: BaseException) -> None:
-        serial = report.serial_of(error)
+    def _is_reportable(self, error: BaseException) -> bool:
+        if self._rank.over:  # the script has ended
+            return False
+        if self._rank.catches_errors:  # zrun itself will catch it
+            return False
+        if not report.is_failure(error):
+            return False
+        # At a breakpoint in an except clause, the rank must live until the user continues.
+        _, phase_name = self._rank.phase()
+        return phase_name != DEBUGGER_PHASE
+
+    def _report_exception(self, error: BaseException, serial: int) -> None:
+        """Send the preliminary report, unless the agent has it already."""
         if self._rank.reported_error != serial:
             report.send(self._rank, error, final=False)
             self._fatal_serial = self._caught_serial = 0
 
+    def _report_outcome(self, error: BaseException, serial: int) -> None:
+        """Predict whether the script will catch the exception, and tell the agent if that is news."""
         position = (serial, *unwinding.position_of(error))
-        if self._fatal_serial != serial and self._analyzed != position:
-            self._analyzed = position
-            outcome = unwinding.predict_safely(error, self._main_thread_id, self._script)
-            if outcome is Outcome.LEAVES and not self._rank.over:
-                self._fatal_serial = serial
-                report.investigate(self._rank, error)
-                self._rank.note(RankEventKind.LEAVING)
-            elif outcome is Outcome.CAUGHT and self._caught_serial != serial and not self._rank.over:
-                self._caught_serial = serial
-                self._rank.note(RankEventKind.CAUGHT)
+        if self._fatal_serial == serial or self._analyzed == position:
+            return
+        self._analyzed = position
+        outcome = unwinding.predict_safely(error, self._main_thread_id, self._script)
+        if self._rank.over:
+            return
+
+        if outcome is Outcome.LEAVES:
+            self._fatal_serial = serial
+            report.investigate(self._rank, error)  # searches for a bad sample
+            self._rank.note(RankEventKind.LEAVING)
+        elif outcome is Outcome.CAUGHT and self._caught_serial != serial:
+            self._caught_serial = serial
+            self._rank.note(RankEventKind.CAUGHT)
+
+    def _withdraw_report(self) -> None:
+        self._rank.reported_error = self._fatal_serial = self._caught_serial = 0
+        self._rank.note(RankEventKind.HANDLED)

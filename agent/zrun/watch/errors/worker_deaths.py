@@ -11,6 +11,8 @@ from zrun.watch.errors import remote
 
 _TORCHS_MESSAGE: Final = "DataLoader worker (pid"
 _FINDINGS: Final = "_zrun_dead_worker"
+_WORKER_ENTRIES: Final = (" in _worker_loop", " in _read_again")
+"""The outermost function of torch's worker, and that of the process in which zrun repeats a dead worker's reads."""
 _REAPED_S: Final = 1.0
 """The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
 
@@ -30,9 +32,10 @@ def mark(error: BaseException, stack: str, *, keeps_batch: bool) -> None:
     """Attach a stack in faulthandler's format, without the frames that the worker has inherited from the rank."""
     frames: list[str] = []
     for line in stack.splitlines():
-        if line.endswith((" in _worker_loop", " in _read_again")):
+        if line.endswith(_WORKER_ENTRIES):
             break
         if remote.frames_in(line):
+            # Unlike faulthandler, a traceback begins with the outermost frame, and has a comma before "in".
             frames.insert(0, ", in ".join(line.rsplit(" in ", 1)))
     vars(error)[_FINDINGS] = WorkerFindings(frames, keeps_batch)
 
@@ -56,7 +59,11 @@ def describe_death(errors: list[BaseException]) -> str:
         return ""
     if message := next(filter(None, map(_torchs_message, errors)), ""):
         return message
+    return _describe_from_exit_code()
 
+
+def _describe_from_exit_code() -> str:
+    """Wait briefly for a worker to show a failing exit code, and word that as torch does. Return "" if none does."""
     children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
     workers = [child for child in list(children) if child.daemon]
     until = time.monotonic() + _REAPED_S

@@ -3,8 +3,8 @@
 Reading changes a dataset that has a generator or a cache of its own. So the search waits until the error is known to
 end the script, and an error that the script catches costs nothing.
 
-`install` also sets up the two related searches: errors/samples.py for a single sample that raises, and dead_workers.py
-for a sample that kills a loader's worker.
+`install` also sets up the two related searches: errors/sample_hooks.py for a single sample that raises, and
+dead_workers.py for a sample that kills a loader's worker.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from zrun.core.hooks.patches import Patches
-from zrun.watch.errors import samples, worker_deaths
+from zrun.watch.errors import sample_hooks, samples, worker_deaths
 from zrun.watch.guard import Guard
 from zrun.watch.pytorch.dead_workers import DeadWorkers
 from zrun.watch.rank.context import RankContext
@@ -110,7 +110,7 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    samples.install(patches)
+    sample_hooks.install(patches)
     # A job that is only observed must not have its samples read again.
     if rank.settings.observe:
         return

@@ -1,0 +1,104 @@
+"""Notes which sample of a map-style dataset was being read when an exception came, in the rank or in a forked worker.
+
+The note is a *mark*: an attribute of the exception, which the error report reads later. torch does not send a worker's
+exception to the rank, but an ExceptionWrapper from which it builds a new one. So the marks are copied along that way.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from operator import length_hint
+from typing import Any
+
+from zrun.core.hooks.patches import Patches
+from zrun.watch.errors import outages
+from zrun.watch.errors.samples import (
+    BATCH_MARK,
+    SAMPLE_MARK,
+    UNHOOKED_MARK,
+    as_numbers,
+    batch_of,
+    clear_marks,
+    mark,
+    sample_of,
+)
+
+
+def install(patches: Patches) -> None:
+    patches.around("_utils.fetch._MapDatasetFetcher.fetch", _fetch)
+    patches.around("ExceptionWrapper.__init__", _wrap)
+    patches.around("ExceptionWrapper.reraise", _reraise)
+
+
+class _TrackedIndices(list[Any]):
+    """A list of indices that remembers how far torch has iterated over it."""
+
+    _unread: Any = None
+
+    def __iter__(self) -> Iterator[Any]:
+        self._unread = unread = super().__iter__()
+        return unread
+
+    def is_being_read(self) -> bool:
+        """Return whether torch is inside its loop over these indices."""
+        if self._unread is None:
+            return False
+        # `__reduce__` reveals an iterator's list, which a finished iterator has dropped.
+        _, (iterated_list,), *_ = self._unread.__reduce__()
+        return iterated_list is self
+
+    def current(self) -> Any:
+        """Return the index that torch is reading. With one of [7, 8, 9] left, that is 8."""
+        return self[-1 - length_hint(self._unread)]
+
+
+def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
+    """Wrap torch's fetch of a batch, and mark an exception with the sample or the batch that was being read.
+
+    A dataset's own `__getitems__` reads the batch as a whole, so it gets the plain list.
+    """
+    # `auto_collation` is false for `batch_size=None`. `indices` is then a single index.
+    batched = getattr(fetcher, "auto_collation", True)
+    batch_reader = getattr(getattr(fetcher, "dataset", None), "__getitems__", None) if batched else None
+    # Subset has a `__getitems__`, but it loops over the indices.
+    one_by_one = batch_reader is None or getattr(batch_reader, "__qualname__", "") == "Subset.__getitems__"
+    if batched and one_by_one and type(indices) is list:
+        indices = _TrackedIndices(indices)
+
+    try:
+        return original(fetcher, indices)
+    except Exception as error:
+        with suppress(Exception):
+            clear_marks(error)  # they are from a loader inside the dataset
+            if not batched:
+                mark(error, indices)
+            elif isinstance(indices, _TrackedIndices) and indices.is_being_read():
+                mark(error, indices.current())
+            else:
+                vars(error)[BATCH_MARK] = as_numbers(indices)
+        raise
+    finally:
+        if isinstance(indices, _TrackedIndices):
+            vars(indices).clear()  # the list and its iterator form a cycle
+
+
+def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+    """In a worker, copy an exception's marks to torch's ExceptionWrapper, which is pickled with its attributes."""
+    original(wrapper, *args, **kwargs)
+    error = sys.exc_info()[1]
+    vars(wrapper)[SAMPLE_MARK] = None if error is None else sample_of(error)
+    vars(wrapper)[BATCH_MARK] = None if error is None else batch_of(error)
+    vars(wrapper)[outages.FOUND_IN_WORKER] = None if error is None else outages.find_outage_of(error)
+
+
+def _reraise(original: Callable[..., None], wrapper: Any) -> None:
+    """In the rank, copy the marks from the wrapper to the exception that torch raises for it."""
+    try:
+        original(wrapper)
+    except Exception as error:
+        vars(error)[SAMPLE_MARK] = vars(wrapper).get(SAMPLE_MARK)
+        vars(error)[BATCH_MARK] = vars(wrapper).get(BATCH_MARK)
+        vars(error)[outages.FOUND_IN_WORKER] = vars(wrapper).get(outages.FOUND_IN_WORKER)
+        # `_wrap` always sets this attribute, so a worker whose wrapper lacks it does not have zrun's hooks.
+        vars(error)[UNHOOKED_MARK] = SAMPLE_MARK not in vars(wrapper)
+        raise
