@@ -34,7 +34,9 @@ waits = DeviceWaits(acquire("device-waits"), RankContext(0, 1, 1, RankSettings()
 waits.step_done(1)
 waits.step_done(2)
 step()
-assert waits._used // 2 in (3, 4), "the event, the collective, the backward pass, and from torch 2.16 its Work"
+assert waits._sample.event_count // 2 in (3, 4), (
+    "the event, the collective, the backward pass, and from torch 2.16 its Work"
+)
 assert compiled() == without
 
 values.grad = None
@@ -42,5 +44,5 @@ with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
     step()
     waits.step_done(3)
 graph.replay()
-assert (waits._used, waits._guard.disabled) == (0, False), "the sample is abandoned"
+assert (waits._sample.event_count, waits._guard.disabled) == (0, False), "the sample is abandoned"
 dist.destroy_process_group()

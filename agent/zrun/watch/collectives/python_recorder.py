@@ -2,15 +2,11 @@
 
 Every collective is a c10d operator in torch's dispatcher. The recorder registers a kernel for each at the key
 BackendSelect, which lies below autograd and above every backend. That kernel records the entry, passes the call on, and
-keeps the Work that the backend returns. The rank has left the collective at these times:
+keeps the Work that the backend returns.
 
-    on the host (gloo)            once the Work is complete, so a rank in `work.wait()` counts as inside
-    the same, with a blind Work   at the rank's next collective, or at the end of its step or phase
-    on a device (NCCL)            as soon as it is enqueued; watch/device/markers.py follows it from there
-
-A Work is *blind* if it never reports its completion. The Works are checked at the next collective, at the end of a
-step, and every 50 ms unless another thread holds the GIL. Each group has its own queue, so a collective that stays
-pending does not hold up those of other groups. An error disables the recorder, and never reaches the script.
+To see when the rank has left a collective, the Works are checked at the next collective, at the end of a step, and
+every 50 ms unless another thread holds the GIL. Each group has its own queue, so a collective that stays pending does
+not hold up those of other groups. An error disables the recorder, and never reaches the script.
 """
 
 import os
@@ -27,7 +23,9 @@ from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.core.ipc.heartbeat import OP_CODE, OPS
-from zrun.watch.collectives.operators import ASYNC_NAMES, OPERATORS
+from zrun.watch.collectives.operator_arguments import OperatorSignature, accelerator_of, bytes_in
+from zrun.watch.collectives.operators import OPERATORS
+from zrun.watch.collectives.pending import PendingCollective, never_reports_completion
 from zrun.watch.device.markers import Markers
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
@@ -73,19 +71,17 @@ class Recorder:
         self._rank = rank
         self._pid: int = os.getpid()
         self.markers = Markers()
-        self._pending: dict[tuple[int, bool], deque[_PendingCollective]] = {}
+        """Follows the collectives on a device, which the host only enqueues."""
+        self._pending: dict[tuple[int, bool], deque[PendingCollective]] = {}
         """The pending collectives, by group and by whether they are point-to-point. No queue is empty."""
-        self._blind: dict[tuple[int, int], bool] = {}
-        """By operator and group, whether the Work is blind."""
+        self._never_reports: dict[tuple[int, int], bool] = {}
+        """By operator and group, whether the Work is of a kind that never reports its completion."""
         # Shared by the main thread, the autograd threads and the watcher.
         self._lock = threading.Lock()
 
     def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
         """Return the kernel for one c10d operator, whose number in the heartbeat is `op`."""
-        argument_types = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001
-        group_index = next(index for index, kind in enumerate(argument_types) if kind.endswith("ProcessGroup"))
-        argument_names = [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
-        async_index = next((index for index, name in enumerate(argument_names) if name in ASYNC_NAMES), None)
+        signature = OperatorSignature(operator)
         redispatch = operator.redispatch
         below = self._lower_keys
         guard = self._guard
@@ -94,11 +90,12 @@ class Recorder:
             collective = result = None
             if not guard.disabled:
                 with guard:
-                    group = self._unbox_group(_argument(arguments, kwargs, group_index, argument_names[group_index]))
+                    group = self._unbox_group(signature.argument(signature.group_index, arguments, kwargs))
+                    tensors = arguments[: signature.group_index]
                     is_async = True
-                    if async_index is not None:
-                        is_async = _argument(arguments, kwargs, async_index, argument_names[async_index])
-                    collective = self._enter(op, group, arguments[:group_index], blocking=is_async is False)
+                    if signature.async_index is not None:
+                        is_async = signature.argument(signature.async_index, arguments, kwargs)
+                    collective = self._enter(op, group, tensors, blocking=is_async is False)
 
             try:
                 result = redispatch(keys & below, *arguments, **kwargs)
@@ -119,7 +116,7 @@ class Recorder:
                 self._rank.heartbeat.stop_recording()
         self._rank.warn(warning)
 
-    def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> "_PendingCollective | None":
+    def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> PendingCollective | None:
         """Record the start of a collective. Return None if nothing is recorded, as in a forked child."""
         heartbeat = self._rank.heartbeat
         if heartbeat is None:
@@ -131,8 +128,8 @@ class Recorder:
             group_code = self._group_codes[name] = zlib.crc32(name.encode())
 
         # `tensors` are the operator's arguments before its group. Each is a tensor or a nested list of tensors.
-        size = _bytes_in(tensors[0])
-        device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
+        size = bytes_in(tensors[0])
+        device = accelerator_of(tensors[0]) or accelerator_of(tensors[1:])  # gather has outputs only on its root
         if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
             device = None
 
@@ -146,18 +143,18 @@ class Recorder:
             sequence = heartbeat.enter_collective(
                 op, group_code, size, blocking=blocking and not on_device, on_device=on_device
             )
-            collective = _PendingCollective(sequence, op, group_code, on_device=on_device)
+            collective = PendingCollective(sequence, op, group_code, on_device=on_device)
             self._pending.setdefault((group_code, is_point_to_point), deque()).append(collective)
         return collective
 
-    def _on_return(self, collective: "_PendingCollective", work: Any) -> None:
+    def _on_return(self, collective: PendingCollective, work: Any) -> None:
         """Record that the backend has returned. `work` is None if it returned no Work or raised."""
         work = None if work is None or collective.on_device else self._unbox_work(work)
         if work is not None:  # a synchronous call may return a boxed null Work
             kind = (collective.op, collective.group)
-            if kind not in self._blind:
-                self._blind[kind] = _is_blind(work)
-            collective.blind = self._blind[kind]
+            if kind not in self._never_reports:
+                self._never_reports[kind] = never_reports_completion(work)
+            collective.never_reports = self._never_reports[kind]
         collective.work = work
         collective.returned = True
         if work is None:
@@ -186,54 +183,9 @@ class Recorder:
                 finally:
                     self._lock.release()
 
-
-class _PendingCollective:
-    """One collective that this rank has entered."""
-
-    __slots__ = ("blind", "group", "on_device", "op", "returned", "sequence", "work")
-
-    def __init__(self, sequence: int, op: int, group: int, *, on_device: bool) -> None:
-        self.on_device = on_device
-        self.sequence = sequence
-        self.op = op
-        self.group = group
-        self.returned = self.blind = False
-        """Whether the backend's call has returned, and whether its Work never reports completion."""
-        self.work: Any = None
-
-    def is_over(self, *, at_boundary: bool) -> bool:
-        """Return whether the rank has left this collective.
-
-        `at_boundary` says that the rank is at another collective, or at the end of a step or phase.
-        """
-        if not self.returned:
-            return False
-        return self.work is None or (self.blind and at_boundary) or bool(self.work.is_completed())
-
-
-def _is_blind(work: Any) -> bool:
-    """Detect a Work that never reports completion, such as gloo's reduce-scatter in torch 2.13. It has no future."""
-    try:
-        work.get_future()
-    except RuntimeError:
-        return True
-    return False
-
-
-def _argument(arguments: tuple[Any, ...], kwargs: dict[str, Any], index: int, name: str) -> Any:
-    """Return an operator's argument. Only the flag for an asynchronous call can be missing, and counts as True."""
-    return arguments[index] if index < len(arguments) else kwargs.get(name, True)
-
-
-def _accelerator_of(tensors: Any) -> torch.device | None:
-    while isinstance(tensors, list | tuple) and tensors:
-        tensors = tensors[0]
-    if not isinstance(tensors, torch.Tensor) or tensors.is_cpu or tensors.is_meta:
-        return None
-    return tensors.device
-
-
-def _bytes_in(tensors: Any) -> int:
-    if isinstance(tensors, torch.Tensor):
-        return tensors.nbytes if tensors.layout is torch.strided else 0
-    return sum(map(_bytes_in, tensors)) if isinstance(tensors, list | tuple) else 0
+    def _disable(self, warning: str) -> None:
+        with self._lock:
+            self._pending.clear()
+            if self._rank.heartbeat is not None:
+                self._rank.heartbeat.stop_recording()
+        self._rank.warn(warning)

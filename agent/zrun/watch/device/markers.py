@@ -53,7 +53,7 @@ class Markers:
             group = self._groups[code]
             before = group.newest or DevicePosition(code, sequence=0, op=0, size=0, op_since=0)
             sequence = before.sequence + 1
-            op_since = before.op_since if op == before.op else sequence
+            op_since = before.op_since if op == before.op else sequence  # where this run of equal operations began
             group.newest = DevicePosition(code, sequence, op, size, op_since)
 
         if device is None:
@@ -64,8 +64,10 @@ class Markers:
 
         with self._lock:
             oldest = group.markers.popleft() if len(group.markers) >= _MAX_MARKERS else None
-        reusable = oldest is not None and oldest.stream.device == stream.device
-        event = record_event(stream.device, oldest.event if oldest is not None and reusable else None)
+        reusable_event = None
+        if oldest is not None and oldest.stream.device == stream.device:
+            reusable_event = oldest.event
+        event = record_event(stream.device, reusable_event)
         with self._lock:
             group.markers.append(_Marker(event, stream, before))
             self._device = stream.device
@@ -85,8 +87,11 @@ class Markers:
         for newest, markers in groups:
             assert newest is not None
             pending = next((marker for marker in markers if not marker.event.query()), None)
-            # If even the oldest retained marker is pending, the true position is unknown.
-            is_known = pending is not markers[0] or len(markers) < _MAX_MARKERS
-            position = pending.before if pending is not None and is_known else newest
-            positions.append(position._replace(pending=pending is not None))
+            if pending is None:
+                positions.append(newest)
+            elif pending is markers[0] and len(markers) >= _MAX_MARKERS:
+                # Even the oldest retained marker is pending, so the true position is unknown.
+                positions.append(newest._replace(pending=True))
+            else:
+                positions.append(pending.before._replace(pending=True))
         return positions

@@ -33,7 +33,8 @@ class DeviceMonitor:
     def __init__(self, rank: RankContext, markers: Markers) -> None:
         self._rank = rank
         self._markers = markers
-        self._started = self._aborting = False
+        self._started = False
+        self._aborting = False
         self._status: DeviceStatus | None = None
         self._probe: Any = None
 
@@ -47,7 +48,7 @@ class DeviceMonitor:
         if not self._started:
             self._started = True
             if is_on("communicator-abort"):
-                heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)
+                heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)  # the agent then asks for an abort before a kill
             if is_on("device-monitor"):
                 start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
 
@@ -57,7 +58,7 @@ class DeviceMonitor:
             start_thread(Guard("communicator abort", rank.warn), device, lambda: abort_communicators(rank))
 
     def _run(self, heartbeat: HeartbeatWriter, device: torch.device) -> None:
-        module = torch.get_device_module(device)
+        module = torch.get_device_module(device)  # such as torch.cuda
         try:
             while not self._rank.over:
                 if time.monotonic() - heartbeat.host_moved_at() >= _HOST_STILL_S and not self._aborting:
@@ -68,11 +69,7 @@ class DeviceMonitor:
             heartbeat.put_device_status(None)
 
     def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
-        """Publish the device's positions, and since when they have stayed the same.
-
-        `pending_since` starts anew in three cases: the host has moved, the device has reached another collective, or
-        the probe has completed. So an old `pending_since` means that the device is stuck.
-        """
+        """Publish the device's positions. Any progress resets `pending_since`, so an old one shows a stuck device."""
         host_moved_at = heartbeat.host_moved_at()
         now = time.monotonic()
         positions = self._markers.positions()
@@ -82,17 +79,19 @@ class DeviceMonitor:
             return
 
         status = self._status
+        has_progressed = True
         if status is None or status.host_moved_at != host_moved_at:
             status = DeviceStatus(host_moved_at, moved_at=0.0, pending_since=now, positions=positions)
         elif status.positions != positions:
             status = DeviceStatus(host_moved_at, moved_at=now, pending_since=now, positions=positions)
         elif not status.has_pending_marker and self._probe.query():
             status = status._replace(pending_since=now)
+        else:
+            has_progressed = False
         self._status = status
         heartbeat.put_device_status(status)
 
-        # The first test holds if one of the three cases above has just occurred.
-        if status.pending_since == now and not status.has_pending_marker:
+        if has_progressed and not status.has_pending_marker:
             # A probe shows whether the device still advances after its last marker. It goes to the default stream,
             # which is never captured. Unlike torch.Event, the module's Event releases the GIL if the queue is full.
             self._probe = module.Event()
