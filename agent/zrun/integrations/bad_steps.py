@@ -18,7 +18,7 @@ from zrun.core.hooks.layers import Layer
 from zrun.watch.errors import report
 from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import synchronize
-from zrun.watch.pytorch.batch_ids import ReceivedBatches
+from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of

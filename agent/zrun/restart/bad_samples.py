@@ -21,8 +21,10 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.guard import Guard
+from zrun.watch.pytorch.dataset_names import innermost_index
 from zrun.watch.pytorch.dead_workers import DeadWorkers, DescribeRead
-from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles, PassEvidence, innermost_index
+from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles
+from zrun.watch.pytorch.read_rounds import PassEvidence
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.missing_optimizer import has_optimizer
@@ -105,11 +107,11 @@ class BadSamples:
         """Collect the evidence of what the loader is for, and report a sample that raises."""
         if not self._is_active():
             return
-        self._roles.before_read(record)
+        self._roles.rounds.before_read(record)
         _, error = yield
         evidence = record.parts.get(PassEvidence)
         if error is None or isinstance(error, StopIteration) or evidence is None:
-            self._roles.after_read(iterator, record, evidence, has_batch=error is None)
+            self._roles.rounds.after_read(iterator, record, evidence, has_batch=error is None)
         elif isinstance(error, Exception) and (samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)):
             self._report(iterator, record, evidence, error)
 

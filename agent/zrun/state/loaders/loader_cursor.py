@@ -28,8 +28,8 @@ from zrun.state.marks import packing
 from zrun.state.marks.track import Mark, Track
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.objects.digests import host_digest
-from zrun.watch.pytorch.batch_ids import ReceivedBatches
 from zrun.watch.pytorch.batch_names import last_digest
+from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import current_rank
 
 _LOOK_BACK: Final = 5

@@ -1,18 +1,11 @@
 """Records a plain loop's loss from the scalars that it calls `backward()` on.
 
 The value of an update is the sum of those scalars since the previous update, which is what its gradient belongs to.
-For a loop that divides by the number of its accumulation steps, that is the mean loss. The name says where it is from:
-
-    backward_loss           The first update of a step.
-    backward_loss_2, ...    Further updates of the step that have backward passes of their own, as in a GAN.
-    scaled_backward_loss    A loss scaler is in use, and the scalar is not directly its result. It may have overflowed.
+For a loop that divides by the number of its accumulation steps, that is the mean loss.
 
 A backward pass that is part of a compiled graph or a CUDA graph runs no Python, and is not recorded.
 """
 
-import math
-import weakref
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -25,18 +18,17 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.metrics.losses import BACKWARD_LOSS
 from zrun.watch.guard import Guard
+from zrun.watch.pytorch.loss_scaling import LossScaling, is_loss
+from zrun.watch.pytorch.loss_sums import LossSums
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
-from zrun.watch.rank.reports import Reports, is_readable
+from zrun.watch.rank.reports import Reports
 from zrun.watch.steps import missing_optimizer
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
-_SCALED: Final = f"scaled_{BACKWARD_LOSS}"
 _WRITE_AFTER_S: Final = 0.5
 """How long values may wait before they are written. A rank that is killed loses those that are waiting."""
-_MAX_SCALED: Final = 16
-"""The number of losses that a script may scale before it calls `backward()` on the first."""
 
 
 class BackwardLoss:
@@ -46,14 +38,7 @@ class BackwardLoss:
     queue delivers them in order once the device has computed them, and the sum is formed on the host. So the host
     never waits, and no tensor of the script is kept beyond its update.
 
-    Step 7, with two micro-batches, goes like this:
-
-        backward()          `_add` queues 0.4, and opens a sum
-        backward()          `_add` queues 0.3
-        optimizer.step()    `end_step` queues the end mark, which alone carries the step's number
-        then or later       `_deliver` gets all three, and records 0.7 for step 7
-
-    `_steps.calls` counts the returns from `optimizer.step()`. If it has changed, an update has happened meanwhile.
+    For example, two micro-batches queue 0.4 and 0.3, and step 7 ends with its mark. LossSums then records 0.7 for it.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -62,30 +47,20 @@ class BackwardLoss:
         self._steps = optimizer_steps_of(rank)
         self._recorder = recorder_of(rank)
         self._guard = Guard("recording the loss", rank.warn)
-        self._reports = Reports(self._deliver)
+        self._reports = Reports(LossSums(rank).deliver)
 
-        self._scalers: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._unscaled: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
-        """The latest results of a scaler, each with the detached loss that it was given."""
+        self.scaling = LossScaling(self._is_plain_training)
         self.passes = 0
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.latest: torch.Tensor | None = None
         """The unscaled scalar of the last backward pass, until its update is done."""
 
         self._in_backward = False
-        self._calls_at_sum_start: int | None = None
-        """The value of `_steps.calls` when the current sum began. None if every queued scalar has its end mark."""
-        self._calls_at_update_start: int | None = None
-        """The value of `_steps.calls` when `optimizer.step()` was last entered.
-
-        While the count still has this value, that call has not returned, so a backward pass comes from its closure.
-        """
-
-        # These belong to `_deliver`, which may run several steps behind the script.
-        self._sum = 0.0
-        self._sum_is_scaled = False
-        self._recorded_step = 0
-        self._updates_in_step = 0
+        # An update's number is the value that `_steps.calls` has until its `optimizer.step()` returns.
+        self._summed_update: int | None = None
+        """The update whose scalars are queued without an end mark, if any."""
+        self._entered_update: int | None = None
+        """The update whose `optimizer.step()` was last entered."""
 
     # The hooks
 
@@ -101,19 +76,19 @@ class BackwardLoss:
         """Wrap a method that returns a loss times the loss scale."""
         scaled = original(scaler, *args, **kwargs)
         # The loss is the first argument, by position or by keyword.
-        self._guarded(self._remember_unscaled, scaled, next(iter((*args, *kwargs.values())), None))
+        self._guarded(self.scaling.remember, scaled, next(iter((*args, *kwargs.values())), None))
         return scaled
 
     def create_scaler(self, original: Callable[..., None], scaler: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap the constructor of GradScaler, because a call of `scale` in compiled code is not seen."""
         original(scaler, *args, **kwargs)
-        self._guarded(self._scalers.add, scaler)
+        self._guarded(self.scaling.scalers.add, scaler)
 
     def begin_update(self, _optimizer: object) -> None:
-        self._calls_at_update_start = self._steps.calls
+        self._entered_update = self._steps.calls
 
     def end_step(self, step: int) -> None:
-        if self._calls_at_sum_start is not None:
+        if self._summed_update is not None:
             self._guarded(self._end_update, step)
 
     def poll(self, at_boundary: bool) -> None:
@@ -121,11 +96,14 @@ class BackwardLoss:
 
         Between those, the watcher's thread calls it, and does the writing.
         """
-        is_over = self._rank.over
-        if at_boundary and (is_over or self._reports.is_pending):
+        if self._rank.over:  # the script has ended
+            if at_boundary:
+                self._guarded(self._flush)
+            self._recorder.flush(older_than_s=0.0)
+        elif not at_boundary:
+            self._recorder.flush(older_than_s=_WRITE_AFTER_S)
+        elif self._reports.is_pending:
             self._guarded(self._flush)
-        if is_over or not at_boundary:
-            self._recorder.flush(older_than_s=0.0 if is_over else _WRITE_AFTER_S)
 
     # Collecting the scalars
 
@@ -139,11 +117,11 @@ class BackwardLoss:
         finally:
             self._in_backward = False
 
-        if self._training.source is not StepSource.OPTIMIZERS:  # the other sources report the loss themselves
+        if self._training.source is not StepSource.OPTIMIZERS:  # a framework or Session reports the loss itself
             return result
         if of_engine:
             # The engine's result has no loss scale, so it is registered as its own unscaled value.
-            self._guarded(self._remember_unscaled, result, result)
+            self._guarded(self.scaling.remember, result, result)
             self._guarded(self._add, result)
         else:
             self._guarded(self._add, args[0] if args else kwargs.get("tensors"))
@@ -166,13 +144,6 @@ class BackwardLoss:
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
         return self._rank.phase()[0] is not Phase.EVAL and not is_traced and not is_capturing()
 
-    def _remember_unscaled(self, scaled: Any, loss: Any) -> None:
-        if isinstance(scaled, list | tuple) and isinstance(loss, list | tuple):
-            for pair in zip(scaled, loss, strict=False):
-                self._remember_unscaled(*pair)
-        elif isinstance(scaled, torch.Tensor) and _is_loss(loss) and self._is_plain_training():
-            self._unscaled.append((weakref.ref(scaled), loss.detach()))
-
     def _add(self, roots: Any) -> None:
         """Queue the scalars of one backward pass. `roots` is what the script has called `backward()` on."""
         if not self._is_plain_training():
@@ -183,46 +154,33 @@ class BackwardLoss:
             # Many backward passes without a step suggest an optimizer that zrun cannot see.
             missing_optimizer.check(self._rank, self.passes)
 
-        if self._calls_at_sum_start is not None:
-            self._end_later_update()
-        calls = self._steps.calls
-        in_closure = self._calls_at_update_start == calls and not self._uses_scaler()  # a scaler allows no closure
-        if in_closure and self._calls_at_sum_start is not None:  # L-BFGS computes the same loss again
+        if self._summed_update is not None:
+            self._end_uncounted_update()
+        update = self._steps.calls
+        is_inside_update = self._entered_update == update
+        in_closure = is_inside_update and not self.scaling.is_in_use()  # a scaler allows no closure
+        if in_closure and self._summed_update is not None:  # L-BFGS computes the same loss again
             return
 
         if not isinstance(roots, list | tuple):
             roots = (roots,)
         for root in roots:
-            if _is_loss(root):
-                scalars = self._describe(root)
+            if is_loss(root):
+                scalars = self.scaling.describe(root)
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
                 # The step is given as 0, because only the end mark carries it.
                 self._reports.submit(0, scalars)
-                self._calls_at_sum_start = calls
+                self._summed_update = update
 
-    def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Return the scalar to record for a root, under its name. A scaler's result is traced back to its input."""
-        for scaled, loss in self._unscaled:
-            if scaled() is root:
-                return {BACKWARD_LOSS: loss}
-        return {_SCALED if self._uses_scaler() else BACKWARD_LOSS: root}
-
-    def _uses_scaler(self) -> bool:
-        return bool(self._scalers) and bool(self.used_scalers())
-
-    def used_scalers(self) -> list[Any]:
-        # A GradScaler creates `_scale` when it first scales a loss.
-        return [scaler for scaler in self._scalers if getattr(scaler, "_scale", None) is not None]
-
-    def _end_later_update(self) -> None:
+    def _end_uncounted_update(self) -> None:
         """End the open sum if an update has followed it without counting as a step, as a GAN's second one does."""
-        if self._calls_at_sum_start not in (None, self._steps.calls):
+        if self._summed_update is not None and self._summed_update != self._steps.calls:
             self._end_update(self._training.step)
 
     def _end_update(self, step: int) -> None:
-        self._calls_at_sum_start = None
-        self._calls_at_update_start = None
-        self._unscaled.clear()
+        self._summed_update = None
+        self._entered_update = None
+        self.scaling.results.clear()
         self.latest = None
         self._reports.submit(step, {})
 
@@ -230,38 +188,10 @@ class BackwardLoss:
         if is_capturing():
             return
         if self._rank.over:
-            self._end_later_update()
+            self._end_uncounted_update()
             self._reports.flush(wait=True)
         elif self._training.in_training_thread():
             self._reports.flush(wait=False)
-
-    # Recording the sums
-
-    def _deliver(self, step: int, values: dict[str, float]) -> None:
-        """Add a scalar to the sum. At an end mark, which has no values, record the sum for `step`."""
-        if values:
-            self._sum += sum(values.values())
-            self._sum_is_scaled |= _SCALED in values
-            return
-
-        may_have_overflowed = self._sum_is_scaled and math.isinf(self._sum)
-        if step and not may_have_overflowed:
-            self._record(step, _SCALED if self._sum_is_scaled else BACKWARD_LOSS, self._sum)
-        self._sum = 0.0
-        self._sum_is_scaled = False
-
-    def _record(self, step: int, name: str, value: float) -> None:
-        self._updates_in_step = self._updates_in_step + 1 if step == self._recorded_step else 1
-        self._recorded_step = step
-        values = {name if self._updates_in_step == 1 else f"{name}_{self._updates_in_step}": value}
-        self._recorder.record_later(step, values)
-        self._recorder.watch(step, values)
-
-
-def _is_loss(value: object) -> bool:
-    if type(value) is torch.Tensor and value.is_cpu:
-        return value.numel() == 1 and value.is_floating_point()
-    return isinstance(value, torch.Tensor) and value.is_floating_point() and is_readable(value)
 
 
 _installed: list[BackwardLoss] = []
@@ -275,7 +205,7 @@ def latest_loss() -> torch.Tensor | None:
 
 def used_scalers() -> list[Any]:
     """Return the live GradScalers that have scaled a loss."""
-    return _installed[0].used_scalers() if _installed else []
+    return _installed[0].scaling.used_scalers() if _installed else []
 
 
 def install(patches: Patches, rank: RankContext) -> None:

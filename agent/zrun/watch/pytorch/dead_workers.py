@@ -2,63 +2,32 @@
 
 torch raises for a dead worker wherever the rank happens to be, so the rank's own line and batch say nothing. The line
 comes from the stack that a forked worker writes at a fatal signal. For the sample, a new process reads what the worker
-had been asked for, one sample at a time. A sample is named only if that process dies of it in the same way.
+had been asked for.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
 import faulthandler
-import mmap
-import os
-import resource
-import signal
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
-import torch
 from torch.utils.data import _utils
 
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.host.private_files import open_append, read_plain
 from zrun.watch.errors import samples, worker_deaths
+from zrun.watch.pytorch.crash_search import LoaderWorker, find_crashing_sample
 from zrun.watch.rank.context import RankContext, spool_folder
 from zrun.watch.steps.reads import PassRecord
 
-_SEARCH_TIMEOUT_S: Final = 60
-_CRASHES: Final = frozenset({signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL})
-"""Any other signal comes from outside. Reading again what the OOM killer has ended could also harm the node."""
 _STACK_HEADING: Final = "Fatal Python error"
 
 DescribeRead = Callable[[int, list[int]], FailedRead]
 """Takes the bad sample, and the indices among which it was read."""
-
-
-@dataclass(frozen=True)
-class _Worker:
-    """A worker at the moment of an error, with what is needed to repeat its reads without the iterator."""
-
-    process: Any
-    info: Any
-    """What `get_worker_info` returns in it."""
-    init_fn: Callable[[int], None] | None
-    collate_fn: Callable[..., Any]
-    is_batched: bool
-    requests: dict[int, list[int]]
-    """The indices of the batches that it has not delivered, by torch's number for them."""
-    is_awaited: bool
-    """The rank was waiting for one of those batches."""
-    describe_read: DescribeRead | None
-
-    @property
-    def has_crashed(self) -> bool:
-        code = self.process.exitcode or 0
-        # multiprocessing reports a death by a signal as the negative number of that signal.
-        return code > 0 or -code in _CRASHES
 
 
 class DeadWorkers:
@@ -66,12 +35,6 @@ class DeadWorkers:
 
     An exception ends an iterator while it unwinds. So the workers are noted as soon as torch raises, and examined only
     once the error is known to end the script.
-
-    failed_batches.py installs the hooks, which lead to these calls:
-
-        follow        A pass over a loader begins. Its PassRecord will have the indices that each worker was sent.
-        note_error    torch raises, in a read or in its SIGCHLD handler. Each worker is copied into a `_Worker`.
-        _examine      The error is fatal. The stack and the sample are attached to it, for the report.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -83,7 +46,7 @@ class DeadWorkers:
         self._stacks_file = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
-        """Remember the iterator at the first request of a pass, if it has workers."""
+        """Remember the iterator at the first request of a pass, if it has workers. `record` will have their indices."""
         # `record.parts` has each listener's own state for the pass. Here it only marks the pass as seen.
         if DeadWorkers not in record.parts:
             record.parts[DeadWorkers] = True
@@ -117,7 +80,7 @@ class DeadWorkers:
                 workers += self._workers_of(iterator, record, is_read=iterator is reading)
         samples.postpone(error, partial(self._examine, workers))
 
-    def _workers_of(self, iterator: Any, record: PassRecord, *, is_read: bool) -> list[_Worker]:
+    def _workers_of(self, iterator: Any, record: PassRecord, *, is_read: bool) -> list[LoaderWorker]:
         describe_read = None
         if self.prepare_description is not None:
             describe_read = self.prepare_description(iterator, record)
@@ -132,7 +95,7 @@ class DeadWorkers:
                 seed=iterator._base_seed + worker_id,
                 dataset=iterator._dataset,
             )
-            worker = _Worker(
+            worker = LoaderWorker(
                 process=process,
                 info=info,
                 init_fn=iterator._worker_init_fn,
@@ -145,7 +108,7 @@ class DeadWorkers:
             workers.append(worker)
         return workers
 
-    def _examine(self, workers: list[_Worker], error: BaseException) -> None:
+    def _examine(self, workers: list[LoaderWorker], error: BaseException) -> None:
         """Mark the error with the stack of the crashed worker that has the oldest request, and with its bad sample."""
         crashed = [worker for worker in workers if worker.has_crashed]
         if not crashed:
@@ -156,7 +119,10 @@ class DeadWorkers:
         keeps_batch = self._rank.names_batches and worker.is_awaited
         worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
         indices = [index for request in worker.requests.values() for index in request]
-        if not indices or samples.sample_of(error) is not None or (index := self._search(worker, indices)) is None:
+        if not indices or samples.sample_of(error) is not None:
+            return
+        index = find_crashing_sample(worker, indices, prepare=self._write_stack_at_crash)
+        if index is None:
             return
 
         # The search has crashed too, and has written a stack that is certain to be of this sample. The earlier stack
@@ -166,46 +132,10 @@ class DeadWorkers:
         if worker.describe_read is not None:
             samples.attach_read(error, worker.describe_read(index, indices))
 
-    def _stack_of(self, worker: _Worker) -> str:
+    def _stack_of(self, worker: LoaderWorker) -> str:
         """Return the newest stack, unless the worker has exited without a signal and so wrote none."""
         if self._stacks_file is None or worker.process.exitcode > 0:
             return ""
         with suppress(OSError):
             return read_plain(self._stacks_file).rpartition(_STACK_HEADING)[2]
         return ""
-
-    def _search(self, worker: _Worker, indices: list[int]) -> int | None:
-        """Return the sample at which a new process ends as the worker did."""
-        # Shared memory with one byte per sample, in which the child's progress outlives its crash.
-        with mmap.mmap(-1, len(indices)) as begun:
-            # It is no worker of a DataLoader, because torch would raise its death in the main thread.
-            pid = os.fork()
-            if pid == 0:
-                self._read_again(worker, indices, begun)
-            exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-            position = begun.rfind(b"\1")
-        return indices[position] if exit_code == worker.process.exitcode and position >= 0 else None
-
-    def _read_again(self, worker: _Worker, indices: list[int], begun: mmap.mmap) -> NoReturn:
-        """In the new process: set a byte of `begun` before each sample."""
-        try:
-            # Keep this process's signals from the rank, end it if it hangs, and let its crash leave no core file.
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.alarm(_SEARCH_TIMEOUT_S)
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            self._write_stack_at_crash()
-
-            torch.set_num_threads(1)
-            _utils.worker._worker_info = worker.info
-            if worker.init_fn is not None:
-                worker.init_fn(worker.info.id)
-
-            # The last argument is `drop_last`.
-            fetcher = _utils.fetch._MapDatasetFetcher(worker.info.dataset, worker.is_batched, worker.collate_fn, False)
-            for position, index in enumerate(indices):
-                begun[position] = 1
-                with suppress(Exception):
-                    fetcher.fetch([index] if worker.is_batched else index)  # type: ignore[no-untyped-call]
-        finally:
-            os._exit(0)

@@ -21,8 +21,8 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.batches.records import StreamBatch
 from zrun.watch.observers import Observers
-from zrun.watch.pytorch.batch_ids import ReceivedBatches
 from zrun.watch.pytorch.batch_names import NamedBatch
+from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext
 
 _NAMES: Final = "_zrun_batches"
@@ -79,14 +79,14 @@ class DispatchNamer:
         self._received.add(share, current.name, training=not (is_evaluation or self._rank.rereading))
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:
-        """Surround `_fetch_batches`, which runs at the `yield`. Meanwhile, batch_ids.py fills `for_all_ranks`."""
+        """Surround `_fetch_batches`, which runs at the `yield`. The names of its reads collect in `diverted`."""
         current = self._advancing
         if current is None or self._rank.names_batches or not self._observers.training.in_training_thread():
             return
         self._rank.show_batch(None)
-        self._received.for_all_ranks = []
+        self._received.diverted = []
         result, error = yield
-        self._received.for_all_ranks = None
+        self._received.diverted = None
         if error is not None:
             return
 
@@ -101,7 +101,7 @@ class DispatchNamer:
 
     def describe(self, *_: Any, **__: Any) -> Observation:
         """On rank 0, attach the names to the description that Accelerate's `get_data_structure` returns."""
-        batches = self._received.for_all_ranks
+        batches = self._received.diverted
         if not batches or not self._observers.training.in_training_thread():
             return
         structure, _error = yield
@@ -122,9 +122,11 @@ def _share_of(loader: Any, description: Any) -> list[NamedBatch]:
     """Return this rank's batch of a round. If the round is cut up in another way, return all of its batches."""
     names = getattr(description, _NAMES, [])
     ranks = loader.state.num_processes
-    # Each rank's slice is exactly one of the batches that were read only if there is a full batch per rank.
-    if len(names) == ranks and (loader.batch_size is None or description.shape[:1] == (ranks * loader.batch_size,)):
-        names = [names[loader.state.process_index]]
+    if len(names) == ranks:
+        # Each rank's slice is exactly one of the batches that were read only if all of those are full.
+        are_full = loader.batch_size is None or description.shape[:1] == (ranks * loader.batch_size,)
+        if are_full:
+            names = [names[loader.state.process_index]]
     return [
         NamedBatch(BatchId.parse(name), name, samples, StreamBatch(*stream) if stream else None)
         for name, samples, stream in names

@@ -50,6 +50,7 @@ class _TrainHook:
         self._is_attached = False
 
     def install(self, patches: Patches, guard: Guard) -> None:
+        # With Patches of its own, this hook can be removed while the one on `Module.eval` stays.
         train_patches = Patches(patches.feature, patches.module)
         patches.on_remove(train_patches.remove)
         self._installed = (train_patches, guard)
@@ -69,7 +70,8 @@ class _TrainHook:
                 steps.end_evaluation()
         elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:
             assert self._installed is not None
-            self._installed[0].remove()
+            train_patches, _guard = self._installed
+            train_patches.remove()
             self._is_attached = False
 
 

@@ -1,0 +1,53 @@
+"""Adds up the losses of a plain loop's backward passes, and records one metric for each update of the weights.
+
+The metric's name says where it is from:
+
+    backward_loss           The first update of a step.
+    backward_loss_2, ...    Further updates of the step that have backward passes of their own, as in a GAN.
+    scaled_backward_loss    A loss scaler is in use, and the scalar is not directly its result. It may have overflowed.
+"""
+
+import math
+from typing import Final
+
+from zrun.formats.metrics.losses import BACKWARD_LOSS
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+
+SCALED_LOSS: Final = f"scaled_{BACKWARD_LOSS}"
+
+
+class LossSums:
+    """Receives the losses in order, with an *end mark* after those of each update. It may be some steps behind."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._recorder = recorder_of(rank)
+        self._sum = 0.0
+        self._sum_is_scaled = False
+        self._recorded_step = 0
+        self._updates_in_step = 0
+
+    def deliver(self, step: int, values: dict[str, float]) -> None:
+        """Add a scalar to the sum. At an end mark, which has no values, record the sum for `step`."""
+        if values:
+            self._sum += sum(values.values())
+            self._sum_is_scaled |= SCALED_LOSS in values
+            return
+
+        may_have_overflowed = self._sum_is_scaled and math.isinf(self._sum)
+        if step and not may_have_overflowed:
+            self._record(step, SCALED_LOSS if self._sum_is_scaled else BACKWARD_LOSS, self._sum)
+        self._sum = 0.0
+        self._sum_is_scaled = False
+
+    def _record(self, step: int, name: str, value: float) -> None:
+        if step == self._recorded_step:
+            self._updates_in_step += 1
+            name = f"{name}_{self._updates_in_step}"
+        else:
+            self._recorded_step = step
+            self._updates_in_step = 1
+
+        values = {name: value}
+        self._recorder.record_later(step, values)
+        self._recorder.watch(step, values)

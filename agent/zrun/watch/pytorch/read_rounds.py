@@ -1,0 +1,153 @@
+"""Finds out which loaders a plain loop trains on, from what follows their reads.
+
+A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
+and a forward pass with gradients follows, but no `model.eval()`. Loaders that one `for` statement reads together, as
+through `zip`, count as one. Any other round with several loaders proves nothing: one of them may be a validation set.
+
+With the loaders A and B:
+
+    read A, forward, backward                           A is trained on
+    read A and B through one `zip`, forward, backward   both are
+    read B, read A, forward, backward                   nothing is proved
+
+A *pass* is one iteration over a loader.
+"""
+
+import dis
+import inspect
+import sys
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from zrun.watch.pytorch import backward_loss
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.reads import PassRecord
+
+
+@dataclass(eq=False)
+class PassEvidence:
+    """What is known about one pass over a map-style dataset."""
+
+    source: str
+    """Names the dataset by its class, its length and whether it is shuffled, as in `ImageFolder/5000/shuffled`."""
+    sampler: Callable[[], object]
+    """A weak reference, which identifies the loader."""
+    follows_training: bool
+    """The process had trained before the pass began."""
+    reads: int = 0
+    """The batches that it has handed out."""
+    is_trained_on: bool = False
+    loop: object = None
+    """Identifies the `for` statement that reads it, if one does."""
+    substitutes: set[int] = field(default_factory=set)
+    """The indices that it has read in the place of bad samples."""
+
+
+@dataclass(slots=True)
+class TrainedLoader:
+    """The loader through which a dataset was last trained on."""
+
+    sampler: Callable[[], object]
+    lead: int
+    """The fewest reads that have preceded the training in a pass: 1, or more with a prefetcher."""
+
+
+class ReadRounds:
+    """Collects the passes of the current round, and judges that round at the first read after the script has trained.
+
+    Call `after_read` and `before_read` for each read, with the PassRecord in which the hooks describe it.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.trained: dict[str, TrainedLoader] = {}
+        """By the name of the dataset."""
+        self._steps = optimizer_steps_of(rank)
+        self._backward = rank.part(backward_loss.BackwardLoss)
+        self._round: dict[weakref.ref[Any], PassEvidence | None] = {}
+        """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
+
+        # Earlier values of three counters. A change shows training, a forward pass or `model.eval()` since then.
+        self._work_before_round = 0
+        self._nodes_at_last_read = 0
+        self._evaluations_at_last_read = 0
+
+    def work(self) -> int:
+        """Return a count that grows with every backward pass and update."""
+        return self._steps.calls + self._backward.passes
+
+    def after_read(self, iterator: Any, record: PassRecord, current: PassEvidence | None, *, has_batch: bool) -> None:
+        """Add a read to the round. An IterableDataset has no `current` pass."""
+        if not has_batch:
+            current = None  # a prefetcher has yet to hand out its last batch, so it stays in the round
+        if current is not None:
+            current.reads += 1
+        if not record.in_training_thread or record.is_evaluation:
+            return
+        # An iterator that is freed leaves the round, as after a peek with `next(iter(loader))`.
+        self._round[weakref.ref(iterator, self._leave_round)] = current
+        self._nodes_at_last_read = _autograd_nodes()
+        self._evaluations_at_last_read = self._steps.evaluations
+        if current is not None and not current.is_trained_on:
+            current.loop = _reading_loop()
+
+    def _leave_round(self, iterator: weakref.ref[Any]) -> None:
+        self._round.pop(iterator, None)
+
+    def before_read(self, record: PassRecord) -> None:
+        """End the round if the script has trained since it began, and note on which passes."""
+        work = self.work()
+        if work == self._work_before_round or not record.in_training_thread:
+            return
+
+        self._work_before_round = work
+        passes = list(self._round.values())
+        self._round.clear()
+        # The usual step: the round's only pass is already known to be trained on.
+        if len(passes) == 1 and passes[0] is not None and passes[0].is_trained_on:
+            return
+
+        loops = {None if evidence is None else evidence.loop for evidence in passes}
+        is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
+        has_forward = _autograd_nodes() != self._nodes_at_last_read
+        has_evaluation = self._steps.evaluations != self._evaluations_at_last_read
+        is_proof = is_one_loader and has_forward and not has_evaluation
+        for evidence in passes:
+            if evidence is None or evidence.is_trained_on:
+                continue
+            if is_proof or self._continues_training(evidence):
+                self._mark_trained(evidence)
+
+    def _continues_training(self, current: PassEvidence) -> bool:
+        """Return whether an earlier pass of the same loader was trained on."""
+        trained = self.trained.get(current.source)
+        sampler = current.sampler()
+        return trained is not None and sampler is not None and trained.sampler() is sampler
+
+    def _mark_trained(self, current: PassEvidence) -> None:
+        current.is_trained_on = True
+        known = self.trained.get(current.source)
+        lead = current.reads if known is None else min(current.reads, known.lead)
+        self.trained[current.source] = TrainedLoader(current.sampler, lead)
+
+
+def _autograd_nodes() -> int:
+    """Return how many nodes this thread's forward passes have created."""
+    return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]  # noqa: SLF001 - no public name
+
+
+def _reading_loop() -> object:
+    """Return the place of the `for` statement that is reading a batch, or None if it is read by a call."""
+    frame = sys._getframe(1)  # noqa: SLF001 - documented
+    while frame.f_back is not None:
+        code = frame.f_code
+        is_iterator = code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"
+        if not is_iterator and not frame.f_globals.get("__name__", "").startswith("zrun."):
+            break
+        frame = frame.f_back
+    is_for = frame.f_code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
+    return (frame.f_code, frame.f_lasti) if is_for else None

@@ -1,0 +1,127 @@
+"""Shows and records the batches that the script has received from its own DataLoader.
+
+To *show* a batch is to put its id into the heartbeat and the log, so that a crash or a hang can be blamed on it. To
+*record* it is to write its samples and its step to the rank's file of batches. A *pass* is one iteration over a loader.
+
+Trainer reads all micro-batches of a step before it computes, so a fault may be due to any of them. Batches that arrive
+with no computation between them therefore form one batch.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import torch
+from torch.utils.data import IterableDataset
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.watch.pytorch.batch_names import NamedBatch
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import training_of
+
+_MAX_MICRO_BATCHES: Final = 1024
+"""The most micro-batches in one batch. A script that reads more without computing is taken to be skipping them."""
+
+
+class ReceivedBatches:
+    """Keeps the rank's batch id and its record up to date. Batches with no computation between them share one id."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self.diverted: list[NamedBatch] | None = None
+        """While this is a list, reads go there and are not shown, as when Accelerate has rank 0 read for all ranks."""
+        self._rank = rank
+        self._training = training_of(rank)
+        self._optimizers = optimizer_steps_of(rank)
+        self._current_id: BatchId | None = None
+        """The id of the batch that the script works on, which combines `_micro_batch_count` micro-batches."""
+        self._data = rank.part(StepData)
+        """What an error report says about the step's samples."""
+        self._micro_batch_count = 0
+        self._new_pass = ""
+        """The latest pass, until the script trains on it."""
+        self._pass_count = 0
+        self._computed: object = None
+        """The result of `computed` when the current batch began. None if no further batch may join that one."""
+
+    @contextmanager
+    def dropping(self) -> Iterator[None]:
+        """Have the batches that the block reads ignored, by collecting them in a list that is thrown away.
+
+        It is for reads that bypass the script's wrappers, and so say nothing about how far those read ahead.
+        """
+        self.diverted = []
+        try:
+            yield
+        finally:
+            self.diverted = None
+
+    def name_pass(self, dataset: Any) -> str:
+        """Return the name of a new pass in the record of batches: "[its number,dataset size,world size]"."""
+        self._pass_count += 1
+        size = 0
+        if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
+            with suppress(Exception):  # with a sampler of its own, it needs no length
+                size = len(dataset)
+        self._new_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
+        return self._new_pass
+
+    def computed(self) -> object:
+        """Return a value that changes with each computation: the counts of autograd's nodes and of the updates."""
+        return torch.autograd._get_sequence_nr(), self._optimizers.calls  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
+        """Show and record the batches that a read has given to the script.
+
+        They join the current batch if they are further micro-batches of it, and otherwise begin a new one. Batches that
+        are only read to return a resumed loader to its position (`rereading`) are left out.
+        """
+        computed = self.computed()
+        is_same_computation = training and computed == self._computed
+        is_full = self._micro_batch_count >= _MAX_MICRO_BATCHES
+        is_exhausted = ends_pass and not batches
+        if is_full or is_exhausted or not is_same_computation:
+            self._current_id = None
+            self._micro_batch_count = 0
+            self._data.release()
+            self._computed = computed if training else None
+
+        if self._rank.rereading:
+            batches = []
+        for batch in batches:
+            self._add_micro_batch(batch, pass_name, training=training)
+        self._rank.show_batch(self._current_id)
+
+    def skip_computation(self) -> None:
+        """Keep the next batch apart from the current one, although nothing is computed between them."""
+        self._computed = None
+
+    def _add_micro_batch(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
+        """Add a micro-batch to the current batch, and record it."""
+        rank = self._rank
+        parts: tuple[str, ...] = ()
+        if self._current_id is None:
+            self._current_id = batch.id
+        else:  # each further micro-batch is hashed together with the id so far
+            parts = (str(self._current_id), batch.name)
+            self._current_id = BatchId.of_content("+".join(parts))
+        self._micro_batch_count += 1
+        if rank.heartbeat is None:
+            return
+
+        step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
+        if training:
+            if pass_name == self._new_pass:
+                self._new_pass = ""
+                self._data.begin_epoch(step)
+            self._data.add(step, batch.samples, batch.stream.number if batch.stream is not None else None)
+
+        if rank.batch_record is None:
+            return
+        if batch.stream is not None:
+            rank.batch_record.write(batch.name, stream=batch.stream)
+        if training:
+            rank.batch_record.write(
+                str(self._current_id) if parts else batch.name, parts=parts, step=step, of=pass_name
+            )
