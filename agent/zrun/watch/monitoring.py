@@ -12,7 +12,7 @@ from zrun.watch.collectives.flight_recorder import FlightDump
 from zrun.watch.errors.watcher import Watcher
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
-from zrun.watch.process.script_children import Termination
+from zrun.watch.process.termination import Termination
 from zrun.watch.rank import stack_dumps
 from zrun.watch.rank.context import RankContext, spool_folder
 from zrun.watch.rank.script_kinds import script_kinds_of

@@ -15,12 +15,12 @@ from tests.null_gpu import controls
 from tests.null_gpu.scripts.weights import advance, expected
 from torch.utils.data import DataLoader, Dataset
 
-from zrun.watch.objects import devices
+from zrun.watch.objects import host_memory
 from zrun.worker import Session
 
 STEPS, KILLED_AT = 30, 25
 WEIGHT_MIB = 24
-devices.PIECE_BYTES = 4 << 20
+host_memory.PIECE_BYTES = 4 << 20
 
 
 def inherited_mib():
@@ -44,13 +44,13 @@ class Probe(Dataset):
         return inherited_mib(), len(pinned)
 
 
-def remember_pinned(buffer, pin_piece=devices.HostBuffer.pin_piece):
+def remember_pinned(buffer, pin_piece=host_memory.HostBuffer.pin_piece):
     pinned.add(buffer.data.data_ptr())
     return pin_piece(buffer)
 
 
 pinned = set()
-devices.HostBuffer.pin_piece = remember_pinned
+host_memory.HostBuffer.pin_piece = remember_pinned
 rank = int(os.environ["RANK"])
 device = torch.device("cuda", rank)
 dist.init_process_group("nccl")

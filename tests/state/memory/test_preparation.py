@@ -19,7 +19,7 @@ def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_pat
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(torch.cuda, "device", nullcontext)
     monkeypatch.setattr("zrun.watch.device.threads.bind_thread", Mock())
-    monkeypatch.setattr("zrun.watch.objects.devices.PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr("zrun.watch.objects.host_memory.PIECE_BYTES", 1 << 20)
     monkeypatch.setattr("zrun.state.snapshot.slot._PIECE_BYTES", 1 << 20)
     monkeypatch.setattr("zrun.state.snapshot.slot.accelerators", lambda _: {CUDA})
     path = tmp_path / "slot"

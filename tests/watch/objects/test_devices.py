@@ -9,8 +9,9 @@ import torch
 import torch.distributed as dist
 
 from zrun.core.hooks import patches
-from zrun.watch.objects import devices
-from zrun.watch.objects.devices import HostBuffer, allocate_host, communicator_failure
+from zrun.watch.objects import host_memory
+from zrun.watch.objects.devices import communicator_failure
+from zrun.watch.objects.host_memory import HostBuffer, allocate_host
 
 CUDA = [torch.device("cuda", 1)]
 
@@ -21,7 +22,7 @@ def test_exactly_the_needed_bytes_are_pinned_until_the_buffer_is_dropped(monkeyp
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(torch.cuda, "set_device", Mock())
     monkeypatch.setattr(torch.cuda, "device", nullcontext)
-    monkeypatch.setattr(devices, "PIECE_BYTES", 1 << 62)  # a real boundary could fall into the buffer
+    monkeypatch.setattr(host_memory, "PIECE_BYTES", 1 << 62)  # a real boundary could fall into the buffer
     buffer = HostBuffer(torch.empty(33 << 10, dtype=torch.uint8), CUDA)
     runtime.cudaHostRegister.assert_called_once_with(buffer.data.data_ptr(), 33 << 10, 1)
     runtime.cudaHostUnregister.assert_not_called()
@@ -34,7 +35,7 @@ def test_after_a_refusal_the_pinned_pieces_stay_pinned_and_there_is_one_warning(
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(torch.cuda, "set_device", Mock())
     monkeypatch.setattr(torch.cuda, "device", nullcontext)
-    monkeypatch.setattr(devices, "PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(host_memory, "PIECE_BYTES", 1 << 20)
     monkeypatch.setattr(patches, "_process", [])
     patches.configure((), (warnings := []).append)
     buffers = [HostBuffer(allocate_host(8 << 20), CUDA) for _ in range(2)]

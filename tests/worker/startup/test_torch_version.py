@@ -10,7 +10,7 @@ import pytest
 from zrun.core.env import FLIGHT_DUMP_FILES
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import SUPPORTED
-from zrun.watch.hook_installer import adapt_to_torch, warn_if_untested
+from zrun.watch.process.library_versions import adapt_to_torch, warn_if_untested
 
 NEWEST = SUPPORTED["torch"][1]
 

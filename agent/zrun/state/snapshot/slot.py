@@ -30,7 +30,8 @@ from zrun.state.components.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes, describe_remedy
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
-from zrun.watch.objects.devices import HostBuffer, accelerators
+from zrun.watch.objects.devices import accelerators
+from zrun.watch.objects.host_memory import HostBuffer
 
 _PIECE_BYTES: Final = 64 << 20
 """A slot up to this size is allocated and pinned at once. A larger one is allocated in such pieces."""

@@ -19,7 +19,8 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.restart.models.checksums import Checksums, checksums, find_packs
 from zrun.state.tensors.staging import Pair, Spread
-from zrun.watch.objects.devices import bind_thread, is_capturing, record_event, split_at_pieces
+from zrun.watch.objects.devices import bind_thread, is_capturing, record_event
+from zrun.watch.objects.host_memory import split_at_pieces
 
 _POLL_S: Final = 0.002
 """Waiting for an event would keep a core spinning."""

@@ -15,7 +15,8 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import RankMemory
 from zrun.restart.models.byte_view import aligned, dense
 from zrun.state.tensors import allowance
-from zrun.watch.objects.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
+from zrun.watch.objects.devices import accelerators, synchronize
+from zrun.watch.objects.host_memory import HostBuffer, allocate_host, copy_to_host
 from zrun.watch.objects.shards import Shard
 
 _PIECE_BYTES: Final = 16 << 20

@@ -1,7 +1,9 @@
 """Reports the script's import of torch as the phase BOOT, in which the attempt does not count as running yet.
 
-The bootstrap ends the phase once it has instrumented torch. That happens once, so the phase cannot begin afterwards:
-a standby has instrumented torch before the script starts, and only hides it from `sys.modules`.
+monitoring.py ends the phase once torch is loaded and instrumented.
+
+A standby loads torch before the script starts, and hides it, so that the script imports it a second time. Nothing would
+end a phase that began then. So this hook is removed after the first import.
 """
 
 from typing import Any
@@ -14,7 +16,12 @@ from zrun.watch.rank.context import RankContext
 
 def install(patches: Patches, rank: RankContext) -> None:
     def before_import(_event: str, args: tuple[Any, ...]) -> None:
-        if args[0].partition(".")[0] == "torch" and rank.phase()[0] is Phase.SETUP:
+        """Handle Python's audit event `import`."""
+        module_name = args[0]
+        if module_name.partition(".")[0] != "torch":
+            return
+        phase, _ = rank.phase()
+        if phase is Phase.SETUP:
             rank.enter_phase(Phase.BOOT)
 
     patches.listen(before_import)

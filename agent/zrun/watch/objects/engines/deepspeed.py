@@ -4,17 +4,16 @@ DeepSpeed's own state dicts need pickle and fit only one world size, so this rea
 
 With ZeRO or mixed precision, the optimizer updates *master weights*: copies of the parameters, usually in fp32,
 flattened and split among the ranks. A `Partition` is one such tensor of this rank, and its `Segment`s say which range
-of which parameter lies where in it. Each of DeepSpeed's optimizer wrappers has its own layout, and a function below the
-class. adapter.py documents the methods.
+of which parameter lies where in it.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-import torch.distributed as dist
 from torch.optim import Optimizer
 
-from zrun.watch.objects.engines.adapter import EngineAdapter, Partition, Segment
+from zrun.watch.objects.engines.adapter import EngineAdapter, Partition
+from zrun.watch.objects.engines.deepspeed_layouts import MASTER_WEIGHT_FINDERS, stage3_partition
 
 _COUNTERS: Final = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
 _LOSS_SCALE: Final = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -60,7 +59,7 @@ class DeepSpeedAdapter(EngineAdapter):
                 ("partial offload", getattr(offloads[0], "ratio", 1) < 1),
                 ("quantized frozen weights", engine.zero_quantized_nontrainable_weights()),
                 ("Muon", any(group.get("use_muon") for group in getattr(engine.basic_optimizer, "param_groups", ()))),
-                (wrapper_class, engine.basic_optimizer is not None and wrapper_class not in _MASTER_WEIGHTS),
+                (wrapper_class, engine.basic_optimizer is not None and wrapper_class not in MASTER_WEIGHT_FINDERS),
             ]
 
         return next((f"DeepSpeed with {name}" for name, used in features if used), None)
@@ -71,7 +70,7 @@ class DeepSpeedAdapter(EngineAdapter):
             return
         for parameter in self.engine.module.parameters():
             if hasattr(parameter, "ds_tensor"):
-                yield _stage3_partition(parameter.ds_tensor, [parameter])
+                yield stage3_partition(parameter.ds_tensor, [parameter])
 
     def optimizer(self) -> Optimizer | None:
         basic: Optimizer | None = self.engine.basic_optimizer
@@ -80,7 +79,7 @@ class DeepSpeedAdapter(EngineAdapter):
     def master_weights(self) -> Sequence[Sequence[Partition]]:
         if self._wrapper is None or self.optimizer() is None:
             return ()
-        return _MASTER_WEIGHTS[type(self._wrapper).__name__](self._wrapper)
+        return MASTER_WEIGHT_FINDERS[type(self._wrapper).__name__](self._wrapper)
 
     def scheduler(self) -> Any:
         return self.engine.lr_scheduler
@@ -137,90 +136,3 @@ class DeepSpeedAdapter(EngineAdapter):
     def _autocast_scaler(self) -> Any:
         engine_scaler = vars(self.engine).get("torch_autocast_z0_gradscaler")
         return engine_scaler or getattr(self._wrapper, "torch_autocast_gradscaler", None)
-
-
-def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
-    """Part `rank` of the concatenated parameters, which are split into parts of equal size.
-
-    Take parameters of 6 and 4 elements on two ranks. Rank 1's `tensor` has 5 elements: the last of the first parameter
-    at offset 0, and all of the second at offset 1. `padding` is the gap after each parameter.
-    """
-    segments = []
-    # Each parameter's start, relative to the start of this rank's part.
-    position = -rank * tensor.numel()
-    for parameter, gap in zip(parameters, padding or [0] * len(parameters), strict=True):
-        begin = max(position, 0)
-        end = min(position + parameter.numel(), tensor.numel())
-        # The numbers are the start within the parameter, the length, and the offset within `tensor`.
-        segments.append(Segment(parameter, parameter.shape, begin - position, max(0, end - begin), begin))
-        position += parameter.numel() + gap
-    return Partition(tensor, segments)
-
-
-def _stage3_partition(tensor: Any, parameters: Sequence[Any]) -> Partition:
-    """Stage 3 splits each parameter by itself, and concatenates the rank's parts."""
-    segments = []
-    offset = 0
-    for parameter in parameters:
-        size = parameter.ds_tensor.ds_numel
-        start = size * dist.get_rank(parameter.ds_process_group)
-        length = max(0, min(size, parameter.ds_numel - start))
-        segments.append(Segment(parameter, parameter.ds_shape, start, length, offset))
-        offset += size
-    return Partition(tensor, segments)
-
-
-def _stage1_and_2(zero: Any) -> list[list[Partition]]:
-    """These stages may reorder a group before they flatten it, so put its segments back in the script's order."""
-    groups = zero.round_robin_bit16_groups
-    padding = getattr(zero, "round_robin_bit16_padding", [()] * len(groups))
-    partitions = []
-    for index, tensor in enumerate(zero.single_partition_of_fp32_groups):
-        rank = dist.get_rank(zero.real_dp_process_group[index])
-        in_memory = _concatenated(tensor, groups[index], rank, padding[index])
-        segments = {id(segment.parameter): segment for segment in in_memory.segments}
-        partitions.append([Partition(tensor, [segments[id(parameter)] for parameter in zero.bit16_groups[index]])])
-    return partitions
-
-
-def _stage3(zero: Any) -> list[list[Partition]]:
-    groups: list[list[Partition]] = [[] for _ in zero.optimizer.param_groups]
-    for index, tensor in enumerate(zero.fp32_partitioned_groups_flat):
-        groups[zero.sub_group_to_group_id[index]].append(_stage3_partition(tensor, zero.fp16_groups[index]))
-    return groups
-
-
-def _bf16(wrapper: Any) -> list[list[Partition]]:
-    return [
-        [_concatenated(tensor, wrapper.bf16_groups[index], dist.get_rank(wrapper.real_dp_process_group[index]))]
-        for index, tensor in enumerate(wrapper.fp32_groups_flat_partition)
-    ]
-
-
-def _fused(wrapper: Any) -> list[list[Partition]]:
-    """Each group has one flat master tensor, which is not split among the ranks."""
-    return [[_concatenated(*pair)] for pair in zip(wrapper.fp32_groups_flat, wrapper.fp16_groups, strict=True)]
-
-
-def _unfused(wrapper: Any) -> list[list[Partition]]:
-    """Each parameter has a whole master tensor of its own."""
-    return [
-        [
-            Partition(master, [Segment(parameter, master.shape, 0, master.numel(), strides=master.stride())])
-            for master, parameter in zip(*pair, strict=True)
-        ]
-        for pair in zip(wrapper.fp32_groups, wrapper.fp16_groups, strict=True)
-    ]
-
-
-_MASTER_WEIGHTS: Final[dict[str, Callable[[Any], list[list[Partition]]]]] = {
-    "DeepSpeedZeroOptimizer": _stage1_and_2,
-    "DeepSpeedZeroOptimizer_Stage3": _stage3,
-    "BF16_Optimizer": _bf16,
-    "FP16_Optimizer": _fused,
-    "FP16_UnfusedOptimizer": _unfused,
-}
-"""The functions that find the master weights, by the class of the optimizer's wrapper.
-
-The class must match exactly, because subclasses such as ZenFlow have further state.
-"""

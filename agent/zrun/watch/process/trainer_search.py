@@ -1,0 +1,47 @@
+"""Searches /proc for *trainers*: processes below the script that seem to train in its place.
+
+This finds children of any origin, such as that of `subprocess.run(["python", "train.py"])`.
+"""
+
+import os
+from collections.abc import Callable, Container, Iterator
+from typing import Final
+
+from zrun.core.host import procfs
+from zrun.core.host.procfs import PROC, Proc, list_or_empty, read_or_empty
+from zrun.watch.process.child_waits import awaits_child
+
+_GROUP_THREADS: Final = ("pt_gloo", "gloo_", "pt_nccl")
+"""Name prefixes of the threads that a process group starts."""
+
+
+def search_trainers(ignored: Container[int]) -> list[Proc]:
+    """Return the topmost descendants that have a process group, or use torch while the script waits."""
+    # This is a cheap test for whether the process has any children.
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # reaps nothing
+    except ChildProcessError:
+        return []
+
+    trains = _uses_torch if awaits_child() else _has_group
+    return list(_topmost(os.getpid(), trains, ignored))
+
+
+def _topmost(parent: int, trains: Callable[[int], bool], ignored: Container[int]) -> Iterator[Proc]:
+    """Yield the descendants of `parent` for which `trains` holds, but none below such a process."""
+    for pid in procfs.children(parent):
+        if pid in ignored:
+            continue
+        if not trains(pid):
+            yield from _topmost(pid, trains, ignored)
+        elif (stat := procfs.read_stat(pid)) is not None:
+            yield stat.proc
+
+
+def _uses_torch(pid: int) -> bool:
+    return "libtorch_python" in read_or_empty(PROC / str(pid) / "maps")
+
+
+def _has_group(pid: int) -> bool:
+    tasks = list_or_empty(PROC / str(pid) / "task")
+    return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in tasks)
