@@ -79,50 +79,65 @@ def _encode(values: list[float]) -> str:
     return struct.pack(f"<{len(values)}f", *(math.nan if math.isnan(value) else value for value in values)).hex()
 
 
-def _accepted(entry: str) -> set[str]:
-    """Return the entries that count as equal to this one: itself, and its roundings to float16 and bfloat16."""
+def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComparison:
+    """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
+    return _compare_by_name(recorded, live) if named else _compare_in_any_order(recorded, live)
+
+
+def _compare_by_name(recorded: Digest, live: Digest) -> DigestComparison:
+    comparison = DigestComparison()
+    for name, entry in recorded.items():
+        live_entry = live.get(name)
+        if live_entry in _accepted(entry, live_entry):
+            comparison.equal.append(name)
+        elif live_entry is not None and _shape(live_entry) == _shape(entry):
+            comparison.different[name] = name
+        else:
+            comparison.missing.append(name)
+    return comparison
+
+
+def _compare_in_any_order(recorded: Digest, live: Digest) -> DigestComparison:
+    """A tensor without an equal differs if a live one of its shape is left over, and is missing otherwise."""
+    accepted = {position: _accepted(entry, live.get(position)) for position, entry in recorded.items()}
+    all_accepted = set[str]().union(*accepted.values())
+    left_over_by_shape: dict[str, list[str]] = defaultdict(list)
+    for position, entry in live.items():
+        if entry not in all_accepted:
+            left_over_by_shape[_shape(entry)].append(position)
+
+    comparison = DigestComparison()
+    live_entries = set(live.values())
+    for position, entry in recorded.items():
+        if accepted[position] & live_entries:
+            comparison.equal.append(position)
+        elif left_over := left_over_by_shape[_shape(entry)]:
+            counterpart = position if position in left_over else left_over[0]
+            left_over.remove(counterpart)
+            comparison.different[position] = counterpart
+        else:
+            comparison.missing.append(position)
+    return comparison
+
+
+def _accepted(entry: str, live_entry: str | None) -> set[str]:
+    """Return the entries that count as equal to a recorded one. `live_entry` has the same key."""
+    if live_entry == entry:
+        return {entry}
+    accepted = _with_roundings(entry)
+    if live_entry is not None and live_entry not in accepted and entry in _with_roundings(live_entry):
+        accepted.add(live_entry)  # FSDP had exposed its 16-bit copy at the save
+    return accepted
+
+
+def _with_roundings(entry: str) -> set[str]:
+    """Return an entry and its roundings to float16 and bfloat16."""
     import torch
 
     shape, _, text = entry.partition(":")
     # A float32 has 8 hexadecimal digits.
     values = torch.tensor(struct.unpack(f"<{len(text) // 8}f", bytes.fromhex(text)), dtype=torch.float32, device="cpu")
     return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
-
-
-def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComparison:
-    """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
-    comparison = DigestComparison()
-    entries_at_any_position = set() if named else set(live.values())
-    unmatched: list[str] = []
-    expected_entries = set(recorded.values())
-
-    for name, entry in recorded.items():
-        live_entry = live.get(name)
-        accepted = {entry} if live_entry == entry else _accepted(entry)
-        if live_entry is not None and live_entry not in accepted and entry in _accepted(live_entry):
-            accepted.add(live_entry)  # FSDP had exposed its 16-bit copy at the save
-        expected_entries |= accepted
-        if live_entry in accepted or not accepted.isdisjoint(entries_at_any_position):
-            comparison.equal.append(name)
-        else:
-            unmatched.append(name)
-
-    # An unmatched tensor differs only if a live one of the same shape can be its counterpart.
-    live_names_by_shape: dict[str, list[str]] = defaultdict(list)
-    for name, entry in live.items():
-        # Without names, a live tensor that matches some recorded entry cannot be the counterpart of another.
-        if named or entry not in expected_entries:
-            live_names_by_shape[_shape(entry)].append(name)
-    for name in unmatched:
-        same_shape = live_names_by_shape[_shape(recorded[name])]
-        if name in same_shape:
-            same_shape.remove(name)
-            comparison.different[name] = name
-        elif same_shape and not named:
-            comparison.different[name] = same_shape.pop(0)
-        else:
-            comparison.missing.append(name)
-    return comparison
 
 
 def _shape(entry: str) -> str:

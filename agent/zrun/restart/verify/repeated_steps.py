@@ -2,17 +2,15 @@
 
 If a job saves at step 100 and fails at step 140, the restart repeats the steps from 101 on, which should go as before.
 Two records show whether they do. A `StepRecord` has values that were measured in the first steps after the save, such
-as the loss. A `RankRecord`, the *record of batches*, has the samples of each step, and in `passes` a list for each
-step: [the number of the loader's pass, the dataset's length, the number of ranks].
+as the loss. A `RankRecord`, the *record of batches*, has the samples of each step, and in `passes` the loader's pass
+that they came from.
 """
 
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.ipc.events import RankEventKind
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, StepComparison, StepRecord, Tolerances, compare
@@ -28,9 +26,6 @@ DEVICE_TOLERANCE: Final = 2e-2
 """More than two units in the last place of bfloat16."""
 STATE_TOLERANCE: Final = 1e-5
 """For sums of values that are restored exactly."""
-_STATE_PARTS: Final = (Part.SCALER, Part.WEIGHTS, Part.MOMENTS)
-"""These parts are compared in the first step only, because the first update changes them."""
-_STATE_HINT: Final = "Check that no callback resets a part of the training's state in its first step."
 _ORDER_HINT: Final = (
     "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
     "resume skip the batches that it has already used."
@@ -83,52 +78,59 @@ class RepeatedSteps:
 
     def is_due(self, step: int) -> bool:
         """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
-        has_uncompared = self._compared_step < min(step, self._last_step_with_samples)
-        # After a resume from 100 and a comparison at 106, twice the distance is reached at 2 * 106 - 100 = 112.
-        ends_run = has_uncompared and step >= min(
-            self._last_step_with_samples, 2 * self._compared_step - self._resumed_step
-        )
-        return ends_run or (step in self.records and step > self._compared_step)
+        if self._compared_step < min(step, self._last_step_with_samples):
+            distance = self._compared_step - self._resumed_step
+            if step >= min(self._resumed_step + 2 * distance, self._last_step_with_samples):
+                return True
+        return step in self.records and step > self._compared_step
 
     def compare_until(self, newest: StepRecord) -> list[Result]:
         """Compare the steps up to `newest`, which has what was measured. Call it before the update, if it `is_due`."""
         writer = self._rank.batch_record
-        new_batches = (
-            writer.read()
-            if writer is not None and self._compared_step < self._last_step_with_samples
-            else RankRecord([])
-        )
+        needs_samples = self._compared_step < self._last_step_with_samples
+        new_batches = writer.read() if writer is not None and needs_samples else RankRecord([])
+
         results: list[Result] = []
         for step in range(self._compared_step + 1, newest.step + 1):
-            now = newest if step == newest.step else StepRecord(step)
-            before = self.records.pop(step, StepRecord(step))
-            old_indices = self._earlier_batches.used_in(step) if step <= self._last_step_with_samples else []
-            if not samples.replaced.isdisjoint(old_indices):  # a sample has become unreadable, so the weights go apart
-                self.records.clear()
-                continue
-
-            old_and_new_samples = None
-            if step <= self._last_step_with_samples and self._has_same_layout(step, new_batches):
-                old_and_new_samples = (
-                    (old_indices, new_batches.used_in(step))
-                    if old_indices
-                    else self._stream.evidence(step, new_batches)
-                )
-            if old_and_new_samples is not None:
-                before.add({Part.SAMPLES: {"indices": old_and_new_samples[0]}})
-                now.add({Part.SAMPLES: {"indices": old_and_new_samples[1]}})
-
-            comparison = self._compare(before, now)
-            if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
-                self._last_step_with_samples = 0  # the records are not comparable here, so stop comparing samples
-            results += self._conclude(comparison)
+            results += self._compare_step(newest if step == newest.step else StepRecord(step), new_batches)
         self._compared_step = newest.step
         return results
+
+    def _compare_step(self, now: StepRecord, new_batches: RankRecord) -> list[Result]:
+        step = now.step
+        before = self.records.pop(step, StepRecord(step))
+        if step <= self._last_step_with_samples:
+            old_indices = self._earlier_batches.used_in(step)
+            if not samples.replaced.isdisjoint(old_indices):  # a sample has become unreadable, so the weights go apart
+                self.records.clear()
+                return []
+            if evidence := self._old_and_new_samples(step, old_indices, new_batches):
+                old_samples, new_samples = evidence
+                before.add({Part.SAMPLES: {"indices": old_samples}})
+                now.add({Part.SAMPLES: {"indices": new_samples}})
+
+        comparison = self._compare(before, now)
+        if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
+            self._stop_comparing_samples()
+        return self._conclude(comparison)
+
+    def _old_and_new_samples(
+        self, step: int, old_indices: list[str], new_batches: RankRecord
+    ) -> tuple[list[str], list[str]] | None:
+        """Return the step's samples in both attempts, or None if they prove nothing."""
+        if not self._has_same_layout(step, new_batches):
+            return None
+        if old_indices:
+            return old_indices, new_batches.used_in(step)
+        return self._stream.evidence(step, new_batches)
 
     def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
         """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
         earlier = self._earlier_batches.passes
-        return step in earlier and step in batches.passes and earlier[step][1:] == batches.passes[step][1:]
+        if step not in earlier or step not in batches.passes:
+            return False
+        # An entry is [the number of the loader's pass, the dataset's length, the number of ranks].
+        return earlier[step][1:] == batches.passes[step][1:]
 
     def compare_values(self, now: StepRecord) -> list[Result]:
         """Compare some values of a step, as they arrive."""
@@ -143,11 +145,14 @@ class RepeatedSteps:
         result = self.judge(comparison)
         if isinstance(result, FoundRisk):
             self.records.clear()
-            self._last_step_with_samples = 0
+            self._stop_comparing_samples()
         elif result is None or self._has_agreed:
             return []
         self._has_agreed = True
         return [result]
+
+    def _stop_comparing_samples(self) -> None:
+        self._last_step_with_samples = 0
 
     def judge(self, comparison: StepComparison) -> Result | None:
         """Return a risk for the first part that differs.
@@ -168,18 +173,17 @@ class RepeatedSteps:
         if not self._earlier_batches.used_in(comparison.step):
             return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
 
-        # The samples differ. Note those that this epoch had used before the save, for `epoch_ended` to count repeats.
-        passes = self._earlier_batches.passes
-        steps_before_save = [
-            earlier_step
-            for earlier_step, loader_pass in passes.items()
-            if earlier_step <= self._resumed_step and loader_pass == passes[comparison.step]
-        ]
+        steps_before_save = self._steps_before_save(comparison.step)
         self._samples_before_save = {
-            sample for earlier_step in steps_before_save for sample in self._earlier_batches.used_in(earlier_step)
+            sample for step in steps_before_save for sample in self._earlier_batches.used_in(step)
         }
         effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
         return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
+
+    def _steps_before_save(self, repeated_step: int) -> list[int]:
+        """Return the steps that the epoch of `repeated_step` had taken before the save."""
+        passes = self._earlier_batches.passes
+        return [step for step in passes if step <= self._resumed_step and passes[step] == passes[repeated_step]]
 
     def epoch_ended(self) -> list[Result]:
         """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
@@ -191,100 +195,14 @@ class RepeatedSteps:
 
         batches = rank.batch_record.read()
         first = self._resumed_step + 1
-        later_steps = [
-            step
-            for step, loader_pass in batches.passes.items()
-            if step > first and loader_pass == batches.passes.get(first)
-        ]
-        # The first step's record may also have batches that the script has read only to skip them, so take just its
-        # end.
-        used_samples = set(batches.used_in(first)[-len(self._earlier_batches.used_in(first)) :]).union(
-            *map(batches.used_in, later_steps)
-        )
+        # The first step's record may begin with batches that the script has read only to skip them.
+        batch_size = len(self._earlier_batches.used_in(first))
+        used_samples = set(batches.used_in(first)[-batch_size:])
+        for step, loader_pass in batches.passes.items():
+            if step > first and loader_pass == batches.passes.get(first):
+                used_samples.update(batches.used_in(step))
+
         if not (count := len(trained_samples & used_samples)):
             return []
         amount = f"at least {count}" if rank.world_size > 1 else count
         return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
-
-
-class ScriptSteps(RepeatedSteps):
-    """Judges the steps after a plain script's own resume, which counts as verified only if the loss was compared too.
-
-    Most scripts restore no random generator, and many need none. So a generator that differs is reported only if each
-    recorded step has drawn from it, and the loss is not identical.
-    """
-
-    def __init__(
-        self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int], tolerance: float
-    ) -> None:
-        records = _first_steps(records, resumed)
-        super().__init__(rank, resumed, records, attempts)
-        self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
-        self._knows_draws = len(records) > 1
-        """It takes two recorded steps to see which generators the script draws from."""
-
-    def judge(self, comparison: StepComparison) -> Result | None:
-        has_loss = Part.LOSSES in comparison.compared
-        is_identical = Part.LOSSES in comparison.identical
-        if is_identical or not has_loss:
-            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
-        return (
-            super().judge(comparison)
-            if comparison.changes or is_identical or (has_loss and self._knows_draws)
-            else None
-        )
-
-
-class FrameworkRepeats(RepeatedSteps):
-    """After a resume under Trainer or Lightning. zrun does not see their loss, so it compares what the loss depends on.
-
-    The weights and moments count only `from_own_state`. Those of the framework's checkpoint have a check of their own,
-    which allows for a save in 16 bits.
-    """
-
-    def __init__(
-        self,
-        rank: RankContext,
-        resumed: int,
-        records: dict[int, StepRecord],
-        attempts: Sequence[int],
-        *,
-        from_own_state: bool,
-    ) -> None:
-        super().__init__(rank, resumed, _first_steps(records, resumed), attempts)
-        self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], STATE_TOLERANCE)
-
-    def judge(self, comparison: StepComparison) -> Result | None:
-        if Part.WEIGHTS in comparison.causes:
-            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
-            return FoundRisk(Risk.WEIGHTS_DIFFER, "after the resume, the first update has other weights", _STATE_HINT)
-        if Part.MOMENTS in comparison.causes:
-            what = "after the resume, the first update has another momentum or other state of the optimizer"
-            return FoundRisk(Risk.OPTIMIZER_DIFFERS, what, _STATE_HINT)
-
-        # Other draws are no news if the batches may have another size, or if the resume is known not to be exact.
-        if Part.SAMPLES not in comparison.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
-            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
-        return super().judge(comparison)
-
-
-def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
-    """Return the records of the first steps, with only those generators that each of them has drawn from.
-
-    A generator whose state is equal in two successive records was not drawn from. A single record cannot show that, so
-    it keeps no generator. Only the first step keeps its `_STATE_PARTS`.
-    """
-    records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
-    for step, record in records.items():
-        if step > resumed + 1:
-            for part in _STATE_PARTS:
-                record.parts.pop(part, None)
-
-    generator_states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
-    idle_generators = {
-        name for state, following in pairwise(generator_states) for name in state if state[name] == following.get(name)
-    }
-    if len(generator_states) > 1:
-        for record, state in zip(records.values(), generator_states, strict=True):
-            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle_generators}
-    return records

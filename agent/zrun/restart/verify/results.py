@@ -1,10 +1,11 @@
 """What a check or the audit can find, and the remedies. docs/reference/resume-checks.md lists the risks for users."""
 
+from collections.abc import Iterable
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from zrun.core.compat import StrEnum
-from zrun.core.diagnosis.risks import SESSION_ADVICE
+from zrun.core.diagnosis.risks import SESSION_ADVICE, WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
@@ -99,6 +100,18 @@ class Agreed(Enum):
 
 Result = FoundRisk | Agreed
 """A check returns a list of these. The list is empty if the check cannot tell."""
+
+
+def report_all(rank: RankContext, results: Iterable[Result]) -> None:
+    for result in results:
+        result.report(rank)
+
+
+def fail_resume(rank: RankContext, what: str, hint: str) -> NoReturn:
+    """End the job, because a resume that zrun has started would train on wrong weights."""
+    hint += " To leave resuming to the script, set checkpoint.resume to never."
+    rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
+    raise ResumeRiskError(what, hint)
 
 
 def hint_for(risk: Risk) -> str:

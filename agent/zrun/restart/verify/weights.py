@@ -29,6 +29,8 @@ class Weights:
     def __init__(self, rank: RankContext) -> None:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         """The optimizers that have stepped, with the number of each one's newest call."""
+        self.round_began = 0
+        """The call with which the present round of optimizers began. If A, B and A make the calls 7 to 9, it is 7."""
         self._rank = rank
         self._model: Callable[[], Any] | None = None
 
@@ -46,6 +48,10 @@ class Weights:
         if self.model is None:
             return self._parameters()
         return live_objects.weights_of(_index(self.model), trained_only=True)
+
+    def optimizers_in_use(self) -> list[Any]:
+        """Return the optimizers without those of an earlier stage of the training."""
+        return [optimizer for optimizer, last_call in self.optimizers.items() if last_call >= self.round_began]
 
     def engines(self) -> list[Any]:
         """Return the model's engines that own an optimizer."""

@@ -1,0 +1,105 @@
+"""Compares the state that a script or framework has loaded from its checkpoint with the samples from that save.
+
+Those samples are the save's *reference*. A script may read several checkpoints, so a `Resume` has the references of
+several `candidates`. If zrun has started the resume (`by_zrun`), weights that differ are repaired where possible, and
+otherwise end the job. Any other difference is reported as a risk. What cannot be compared is neither.
+"""
+
+from typing import NamedTuple
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.formats.script_saves.history import SaveId
+from zrun.restart.verify import optimizer_state
+from zrun.restart.verify.digests import DigestComparison
+from zrun.restart.verify.references import Reference, References
+from zrun.restart.verify.results import Agreed, FoundRisk, Risk, fail_resume, hint_for, report_all
+from zrun.restart.verify.resume import Resume
+from zrun.restart.verify.weights import Weights, describe
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+
+
+class Match(NamedTuple):
+    """How the live weights compare with one save."""
+
+    save: SaveId
+    reference: Reference
+    comparison: DigestComparison
+
+
+class CheckpointCheck:
+    """The steps of the check, in their order: `best_match`, `repair`, `report_weights` and `report_optimizers`."""
+
+    def __init__(self, rank: RankContext, weights: Weights) -> None:
+        self._rank = rank
+        self._weights = weights
+        self._repair_guard = Guard("the repair of resumed weights", rank.warn)
+
+    def seems_loaded(self, resume: Resume) -> bool:
+        """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
+
+        Before the first step, most tensors must agree. After it all must, since training alone may leave many alike.
+        """
+        comparisons = [self._weights.compare(reference) for reference in resume.candidates.values()]
+        if not comparisons:
+            return True
+        if resume.after_warm_up:
+            return any(not comparison.different for comparison in comparisons)
+        return any(len(comparison.different) <= len(comparison.equal) for comparison in comparisons)
+
+    def best_match(self, resume: Resume, *, comparable: bool) -> Match:
+        """Prefer a save without differences, and among those one with tensors that could be compared."""
+        matches = [
+            Match(save, reference, self._weights.compare(reference) if comparable else DigestComparison())
+            for save, reference in resume.candidates.items()
+        ]
+        return min(matches, key=lambda match: (bool(match.comparison.different), not match.comparison.equal))
+
+    def repair(self, resume: Resume, match: Match, references: References | None) -> Match:
+        """Put the right weights in place if all ranks can do so alike. Return how they compare then."""
+        save, reference, comparison = match
+        if not (resume.by_zrun and resume.shared and self._weights.can_repair(comparison.different)):
+            return match
+
+        with self._repair_guard:
+            if reference.changed and references is not None:
+                # The script saved averaged weights and then swapped the trained ones back in, which zrun has stored.
+                self._weights.repair(references.read_correction(save))
+            elif resume.reload is not None:
+                # The framework has loaded the checkpoint only in part, so read it in another way.
+                self._weights.repair(resume.reload(self._weights.model))
+
+        repaired = self._weights.compare(reference)
+        if not repaired.different and self._rank.rank == 0:
+            cause = "was saved with other weights swapped in" if reference.changed else "was not loaded completely"
+            self._rank.warn(f"{resume.source} {cause}. zrun restored {describe(comparison)}")
+        return Match(save, reference, repaired)
+
+    def report_weights(self, resume: Resume, match: Match) -> None:
+        """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
+        _, reference, comparison = match
+        if comparison.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
+            # The reference is another rank's, and some tensors match, so this rank has loaded the checkpoint. The rest
+            # may rightly differ: DDP does not synchronize parameters that were unfrozen after wrapping.
+            comparison = DigestComparison(equal=comparison.equal, missing=[*comparison.missing, *comparison.different])
+        if not comparison.different:
+            report_all(self._rank, [Agreed.WEIGHTS] if comparison.equal and not comparison.missing else [])
+            return
+
+        self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+        what = f"after the resume from {resume.source}, {describe(comparison)} differ from the trained weights"
+        hint = hint_for(Risk.WEIGHTS_DIFFER)
+        if reference.changed.keys() & comparison.different.keys():
+            hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
+        if resume.by_zrun:
+            fail_resume(self._rank, what, hint)
+        report_all(self._rank, [FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
+
+    def report_optimizers(self, reference: Reference) -> None:
+        if reference.optimizer is None:
+            return
+        stepped = list(self._weights.optimizers) or self._weights.engines()
+        results = optimizer_state.compare_with_save(
+            reference.optimizer, stepped, is_own=self._weights.is_own(reference), has_final_rates=reference.continued
+        )
+        report_all(self._rank, results)

@@ -1,0 +1,106 @@
+"""Records what a resume from a checkpoint of the script or its framework has to bring back.
+
+That record, the *reference*, has a *digest* (a few sampled values of each weight) and a sample of the optimizers. It is
+written at the save, and completed when training continues. So hooks that change the weights in between are no false
+alarm, and a save of the wrong weights, such as averaged ones, is noticed.
+"""
+
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.formats.script_saves.history import SaveId
+from zrun.restart.verify import digests, optimizer_state
+from zrun.restart.verify.digests import Digest
+from zrun.restart.verify.references import Reference, References
+from zrun.restart.verify.weights import Weights
+from zrun.watch.rank.context import RankContext
+
+_FREE_S: Final = 2.0
+_MAX_SHARE: Final = 0.01
+"""A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
+
+
+class OpenSave(NamedTuple):
+    """A save after which training has not continued yet."""
+
+    save: SaveId
+    reference: Reference
+
+
+class SaveRecorder:
+    """Writes one rank's references: `record` at each file of a save, and `complete` before the next update."""
+
+    def __init__(self, rank: RankContext, weights: Weights) -> None:
+        self.open_save: OpenSave | None = None
+        self._rank = rank
+        self._weights = weights
+        self._changes_weights = False
+        """The script has been seen to change its weights between a save and the next step."""
+        self._spent_s = 0.0
+
+    def record(self, references: References, save: SaveId, kept: Iterable[SaveId]) -> bool:
+        """Return whether this has begun a new reference. Those of other saves than the `kept` are then deleted."""
+        is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
+        if is_too_costly or self._weights.is_copy_of_rank_zero():
+            return False
+
+        digest = self._digest()
+        if self.open_save is not None and self.open_save.save == save:
+            reference = self.open_save.reference
+            if reference.reliable and digests.compare(reference.saved, digest).different:
+                reference.reliable = False  # its files hold different weights, such as averaged ones
+                references.write(save, reference)
+            return False
+        if not digest:
+            return False
+
+        self.open_save = OpenSave(save, self._new_reference(digest))
+        references.write(*self.open_save)
+        references.keep_only({save, *kept})
+        return True
+
+    def complete(self, references: References, save: SaveId, reference: Reference) -> None:
+        """Complete the record of a save with what training continues from."""
+        digest = self._digest()
+        changed = {name: digest[name] for name in digests.compare(reference.saved, digest).different}
+        self._changes_weights |= bool(changed)
+        optimizer = self._sample_optimizers()
+        references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
+
+        # The checkpoint lacks the trained weights, so store them whole, for a resume to repair its own with.
+        if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
+            previous_phase = self._rank.phase()
+            self._rank.enter_phase(Phase.SAVE)
+            try:  # the digest may have missed changes of other tensors
+                references.write_correction(save, self._weights.trained())
+            finally:
+                self._rank.enter_phase(*previous_phase)
+
+    def _new_reference(self, digest: Digest) -> Reference:
+        # A schedule-free optimizer swaps in averaged weights in its eval().
+        swaps_weights = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)
+        return Reference(
+            self._rank.rank,
+            self._rank.world_size,
+            named=self._weights.model is not None,
+            saved=digest,
+            reliable=not (self._changes_weights or swaps_weights),
+            optimizer=self._sample_optimizers(),
+        )
+
+    def _digest(self) -> Digest:
+        began = time.thread_time()
+        digest = self._weights.take()
+        self._spent_s += time.thread_time() - began
+        return digest
+
+    def _sample_optimizers(self) -> optimizer_state.Sample | None:
+        """Sample the optimizers that are in use now. A resume need not restore one from an earlier stage."""
+        began = time.thread_time()
+        current = self._weights.optimizers_in_use()
+        sample = optimizer_state.take(current) if current else None
+        self._spent_s += time.thread_time() - began
+        return sample

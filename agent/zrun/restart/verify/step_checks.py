@@ -1,0 +1,157 @@
+"""Records the steps that follow a save, and compares them when a restart repeats them.
+
+After a save at step 100, values such as the loss are measured in steps 101 to 103. An attempt that resumes from that
+save measures them again. A DataLoader's samples are always on record, and the learning rates from the first save on.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
+from typing import Any, Final
+
+from zrun.core.hooks import optimizer_steps
+from zrun.core.host.storage_thread import StorageThread
+from zrun.formats.script_saves.history import SaveId
+from zrun.formats.step_records import Part, StepRecord
+from zrun.restart.verify import live_objects
+from zrun.restart.verify.learning_rates import LearningRates
+from zrun.restart.verify.references import Reference
+from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STEPS, RepeatedSteps
+from zrun.restart.verify.results import report_all
+from zrun.restart.verify.step_judges import FrameworkRepeats, ScriptSteps
+from zrun.restart.verify.step_recorder import StepRecorder
+from zrun.restart.verify.weights import Weights
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
+from zrun.watch.steps.training import StepSource, training_of
+
+_SEARCHED_ATTEMPTS: Final = 3
+"""How many earlier attempts are searched for the samples of the repeated steps."""
+
+
+class StepChecks:
+    """A save calls `record_steps`, and a resume one of the `compare_*` methods. `before_update` then does the work."""
+
+    def __init__(self, rank: RankContext, weights: Weights) -> None:
+        self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Inside it, file operations do not count as the script's."""
+        self.repeats: RepeatedSteps | None = None
+        """Compares the steps after the resume."""
+        self.rates: LearningRates | None = None
+        self._saved_step = -1
+        """The step of the newest save or resume. The next update still sees its state."""
+        self.to_record: dict[int, bool] = {}
+        """The coming steps that get a record, and whether they follow a checkpoint."""
+        self.is_recording = False
+        """Some measurements may not have reached the host yet."""
+
+        self._rank = rank
+        self._weights = weights
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
+
+    @cached_property
+    def recorder(self) -> StepRecorder:
+        return StepRecorder(self._rank, StorageThread())
+
+    def record_steps(self, *, after_checkpoint: bool) -> None:
+        """Record the next steps, because the training's state has just been saved."""
+        self._saved_step = self._training.step
+        self._follow_rates()
+        for step in range(self._training.step + 1, self._training.step + STEPS + 1):
+            self.to_record[step] = after_checkpoint or self.to_record.get(step, False)
+
+    def compare_samples(self, step: int, attempts: range) -> None:
+        """Compare only the samples of the steps after `step`, with the first of `attempts` that has them."""
+        self.repeats = RepeatedSteps(self._rank, step, {}, attempts[:_SEARCHED_ATTEMPTS])
+
+    def compare_after_own_state(self, save: SaveId) -> None:
+        """Compare a framework's steps after a resume from zrun's state."""
+        records = self.recorder.read(save.attempt, save.step)
+        attempts = range(save.attempt, self._rank.attempt)[:_SEARCHED_ATTEMPTS]
+        self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=True)
+        self._saved_step = save.step
+        self._follow_rates(save)
+
+    def compare_after_checkpoint(self, save: SaveId, reference: Reference) -> None:
+        """Compare the steps after a resume from the script's checkpoint. `reference` has samples of its weights."""
+        attempts = range(save.attempt, self._rank.attempt)[:_SEARCHED_ATTEMPTS]
+        self._saved_step = save.step
+        self._follow_rates(save)
+        if self._training.source is not StepSource.OPTIMIZERS:
+            records = self.recorder.read(save.attempt, save.step)
+            self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
+            return
+
+        on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
+        # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU.
+        is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())
+        # If the weights changed after the save, compare no measured values: a forward pass may have made that change,
+        # and on another batch than now.
+        records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
+        tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
+        self.repeats = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
+
+    def stop_comparing(self) -> None:
+        self.repeats = None
+        if self.rates is not None:
+            self.rates.stop_comparing()
+
+    def _follow_rates(self, resumed_from: SaveId | None = None) -> None:
+        if self._rank.rank != 0:
+            return
+        if self.rates is None:
+            self.rates = LearningRates(self.recorder)
+        if resumed_from is not None:
+            self.rates.expect(resumed_from.attempt, resumed_from.step)
+
+    # In each step
+
+    def before_update(self, optimizer: Any) -> None:
+        """Record and compare the step that `optimizer` is about to complete."""
+        completes_step = self._steps.may_complete_step(optimizer)
+        if self.rates is not None:
+            step = self._training.step + 1 if completes_step else self._training.step
+            results = self.rates.add(step, live_objects.real_optimizer(optimizer), at_once=step in self.to_record)
+            report_all(self._rank, results)
+
+        if completes_step and (self.to_record or self.is_recording or self.repeats) and not is_capturing():
+            measured = self._measure(self._training.step + 1, optimizer)
+            if self.repeats is not None and self.repeats.is_due(measured.step):
+                with self.paused():
+                    report_all(self._rank, self.repeats.compare_until(measured))
+
+    def _measure(self, step: int, optimizer: Any) -> StepRecord:
+        """Record the step if it follows a save. Return its values if they are to be compared, which waits for them."""
+        measured = StepRecord(step)
+        is_compared = self.repeats is not None and step in self.repeats.records
+        if step in self.to_record or is_compared:
+            parts = self._take_measures(step, optimizer)
+            # The recorder calls its listener once the values have reached the host, which fills `measured`.
+            self.recorder.listener = lambda record: measured.add(record.parts if record.step == step else {})
+            self.recorder.add(step, parts, after_checkpoint=self.to_record.pop(step, False))
+            self.is_recording = True
+        if self.is_recording:
+            self.is_recording = not self.recorder.flush(wait=is_compared)
+        return measured
+
+    def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
+        from zrun.restart.verify import loop_measures  # it imports torch
+
+        # If the hook `is_late`, the update may have happened already.
+        sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
+        if self._training.source is StepSource.FRAMEWORK:
+            parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}
+            if sees_saved_state:
+                parts |= loop_measures.measure_state(optimizer)
+        else:
+            parts = loop_measures.measure_draws_and_loss()
+            if self._rank.settings.capture_loop:
+                return parts | loop_measures.measure_rates_and_weights(optimizer)
+        if sees_saved_state:
+            parts[Part.SCALER] = loop_measures.measure_scaler(optimizer)
+        return parts
+
+    def epoch_ended(self) -> None:
+        if self.repeats is not None:
+            report_all(self._rank, self.repeats.epoch_ended())

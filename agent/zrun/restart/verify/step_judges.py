@@ -1,0 +1,101 @@
+"""Decides which differences in the repeated steps count, for a plain script and for a framework.
+
+`RepeatedSteps` compares each step after a resume with its earlier record, part by part: the samples, the loss, the
+random generators and so on. It passes the result to `judge`, whose base version reports the first of the `changes`.
+Computed parts are compared only if they have an entry in `tolerances`.
+"""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.formats.step_records import Part, StepComparison, StepRecord
+from zrun.restart.verify.repeated_steps import STATE_TOLERANCE, STEPS, RepeatedSteps
+from zrun.restart.verify.results import FoundRisk, Result, Risk
+from zrun.watch.rank.context import RankContext
+
+_STATE_PARTS: Final = (Part.SCALER, Part.WEIGHTS, Part.MOMENTS)
+"""These parts are compared in the first step only, because the first update changes them."""
+_STATE_HINT: Final = "Check that no callback resets a part of the training's state in its first step."
+
+
+class ScriptSteps(RepeatedSteps):
+    """Judges the steps after a plain script's own resume, which counts as verified only if the loss was compared too.
+
+    Most scripts restore no random generator, and many need none. So a generator that differs is reported only if each
+    recorded step has drawn from it, and the loss is not identical.
+    """
+
+    def __init__(
+        self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int], tolerance: float
+    ) -> None:
+        records = _first_steps(records, resumed)
+        super().__init__(rank, resumed, records, attempts)
+        self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
+        self._knows_draws = len(records) > 1
+        """It takes two recorded steps to see which generators the script draws from."""
+
+    def judge(self, comparison: StepComparison) -> Result | None:
+        has_loss = Part.LOSSES in comparison.compared
+        is_identical = Part.LOSSES in comparison.identical
+        if is_identical or not has_loss:
+            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
+
+        is_conclusive = comparison.changes or is_identical or (has_loss and self._knows_draws)
+        return super().judge(comparison) if is_conclusive else None
+
+
+class FrameworkRepeats(RepeatedSteps):
+    """After a resume under Trainer or Lightning. zrun does not see their loss, so it compares what the loss depends on.
+
+    The weights and moments count only `from_own_state`. Those of the framework's checkpoint have a check of their own,
+    which allows for a save in 16 bits.
+    """
+
+    def __init__(
+        self,
+        rank: RankContext,
+        resumed: int,
+        records: dict[int, StepRecord],
+        attempts: Sequence[int],
+        *,
+        from_own_state: bool,
+    ) -> None:
+        super().__init__(rank, resumed, _first_steps(records, resumed), attempts)
+        self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], STATE_TOLERANCE)
+
+    def judge(self, comparison: StepComparison) -> Result | None:
+        if Part.WEIGHTS in comparison.causes:
+            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+            return FoundRisk(Risk.WEIGHTS_DIFFER, "after the resume, the first update has other weights", _STATE_HINT)
+        if Part.MOMENTS in comparison.causes:
+            what = "after the resume, the first update has another momentum or other state of the optimizer"
+            return FoundRisk(Risk.OPTIMIZER_DIFFERS, what, _STATE_HINT)
+
+        # Other draws are no news if the batches may have another size, or if the resume is known not to be exact.
+        if Part.SAMPLES not in comparison.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
+            comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
+        return super().judge(comparison)
+
+
+def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
+    """Return the records of the first steps, with only those generators that each of them has drawn from.
+
+    A generator whose state is equal in two successive records was not drawn from. A single record cannot show that, so
+    it keeps no generator. Only the first step keeps its `_STATE_PARTS`.
+    """
+    records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
+    for step, record in records.items():
+        if step > resumed + 1:
+            for part in _STATE_PARTS:
+                record.parts.pop(part, None)
+
+    generator_states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
+    idle_generators = {
+        name for state, following in pairwise(generator_states) for name in state if state[name] == following.get(name)
+    }
+    if len(generator_states) > 1:
+        for record, state in zip(records.values(), generator_states, strict=True):
+            record.parts[Part.GENERATORS] = {name: state[name] for name in state.keys() - idle_generators}
+    return records
