@@ -1,1 +1,8 @@
-"""Finds, saves and restores the state that a script keeps in the attributes of its objects."""
+"""Finds, saves and restores the state that a script keeps in the attributes of its objects.
+
+`attribute_state` is the entry point, and uses three modules:
+
+    attributes    finds them, with `class_names` and `fingerprints`
+    saver         chooses those to save, with `records` and `unsavable`
+    restoration   puts them back, with `markers` and `edited_script`
+"""

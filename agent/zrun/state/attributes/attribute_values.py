@@ -13,6 +13,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from copy import copy
+from enum import Enum, auto
 from itertools import chain, repeat
 from types import SimpleNamespace
 from typing import Any, Final
@@ -40,6 +41,17 @@ _PLAIN_FACTORIES: Final = (None, int, float, str, list, dict, set)
 _NOT_NUMBERS: Final = SCALARS - {int, float}
 
 
+class _Readings(Enum):
+    """What becomes of a clock's readings, which depends on where they are."""
+
+    START_OVER = auto()
+    """Outside any sequence, as in `self.start`."""
+    KEEP_DISTANCE = auto()
+    """The items of a sequence, as in `self.times[3]`, keep their distance from the present."""
+    UNCHANGED = auto()
+    """Inside such an item, as in `self.history[3]["time"]`."""
+
+
 class Packer:
     """Packs one attribute. `judge` recognizes clock readings, and is None if they must be kept as they are."""
 
@@ -51,40 +63,36 @@ class Packer:
     def pack(self) -> Any:
         """Return the value with stand-ins. It shares tensors with the original."""
         is_history = any(isinstance(holder.value, (list, deque)) for holder in self._attribute.holders())
-        # An attribute of an object in a list starts at depth 2, where clock readings are kept as they are.
-        return self._pack(self._attribute.value, self._attribute.path, depth=2 * is_history)
+        readings = _Readings.UNCHANGED if is_history else _Readings.START_OVER
+        return self._pack(self._attribute.value, self._attribute.path, readings)
 
-    def _pack(self, value: Any, path: str, depth: int) -> Any:
-        """Return a value with stand-ins. `depth` decides what becomes of a clock's reading.
-
-        0      outside any sequence, as in `self.start`               starts over in the new process
-        1      an item of a sequence, as in `self.times[3]`           keeps its distance from the present
-        more   inside such an item, as in `self.history[3]["time"]`   stays as it is
-        """
+    def _pack(self, value: Any, path: str, readings: _Readings) -> Any:
         kind = type(value)
         if kind in _NOT_NUMBERS or isinstance(value, torch.Tensor):
             return value
         if kind in _SEQUENCES:
-            items = [self._pack(item, path, depth + 1) for item in tuple(value)]  # another thread may change it
+            inside = _Readings.KEEP_DISTANCE if readings is _Readings.START_OVER else _Readings.UNCHANGED
+            items = [self._pack(item, path, inside) for item in tuple(value)]  # another thread may change it
             return deque(items, value.maxlen) if kind is deque else kind(items)
         if isinstance(value, dict) and kind.__module__ in {"builtins", "collections"}:
-            # Doubling leaves 0 as it is, and takes an item of a sequence to more than 1.
-            return self._pack_dict(value, path, 2 * depth)
+            inside = readings if readings is _Readings.START_OVER else _Readings.UNCHANGED
+            return self._pack_dict(value, path, inside)
 
         # `paths` maps an object's id to the path at which the survey has entered it.
         owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
         if owner is not None and (owner.holder is None or not isinstance(value, nn.Module)):
             names = [] if owner.holder is None else list(attributes_of(value))
             return {_OBJECT: [owner.path, kind.__module__, kind.__qualname__, names]}
-        return value if depth > 1 else self._pack_reading(value, path, in_sequence=depth == 1)
+        if readings is _Readings.UNCHANGED:
+            return value
+        return self._pack_reading(value, path, in_sequence=readings is _Readings.KEEP_DISTANCE)
 
-    def _pack_dict(self, value: dict[Any, Any], path: str, depth: int) -> Any:
-        items = {key: self._pack(item, f"{path}[{key}]", depth) for key, item in list(value.items())}
+    def _pack_dict(self, value: dict[Any, Any], path: str, readings: _Readings) -> Any:
+        items = {key: self._pack(item, f"{path}[{key}]", readings) for key, item in list(value.items())}
         factory = getattr(value, "default_factory", None)
         if factory not in _PLAIN_FACTORIES:
-            return {
-                _DEFAULTS: [[factory.__module__, factory.__qualname__] if isinstance(factory, type) else None, items]
-            }
+            factory_name = [factory.__module__, factory.__qualname__] if isinstance(factory, type) else None
+            return {_DEFAULTS: [factory_name, items]}
         packed = copy(value)
         packed.clear()
         packed.update(items)
@@ -134,16 +142,19 @@ class Unpacker:
         if isinstance(saved, dict):
             return self._dict(live, saved, is_reading)
         if type(saved) in _SEQUENCES:
-            # Pair each saved item with the live one at its position, or with None if there is none.
-            pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
-            values = [self.merged(old, new, is_reading) for old, new in pairs]
-            if isinstance(saved, tuple):
-                return tuple(values)
-            sequence = live if type(live) is type(saved) else copy(saved)
-            sequence.clear()
-            sequence.extend(values)
-            return sequence
+            return self._sequence(live, saved, is_reading)
         return self._tensor(live, saved) if isinstance(saved, torch.Tensor) else _leaf(live, saved)
+
+    def _sequence(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
+        # Pair each saved item with the live one at its position, or with None if there is none.
+        pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
+        values = [self.merged(old, new, is_reading) for old, new in pairs]
+        if isinstance(saved, tuple):
+            return tuple(values)
+        sequence = live if type(live) is type(saved) else copy(saved)
+        sequence.clear()
+        sequence.extend(values)
+        return sequence
 
     def _dict(self, live: Any, saved: dict[Any, Any], is_reading: Callable[[Any], bool]) -> Any:
         target = live if isinstance(live, dict) else copy(saved)
@@ -245,11 +256,7 @@ def find_class(module: str, name: str) -> type | None:
     for kind in classes:  # grows during the iteration
         subclasses: list[type] = type.__subclasses__(kind)
         classes += [subclass for subclass in subclasses if subclass.__base__ is kind]
-    return next(
-        (
-            candidate
-            for candidate in reversed(classes)
-            if (candidate.__qualname__, candidate.__module__) == (name, module)
-        ),
-        None,
-    )
+    for kind in reversed(classes):
+        if (kind.__qualname__, kind.__module__) == (name, module):
+            return kind
+    return None

@@ -15,23 +15,21 @@ restarted script would lack it.
 `Attributes` has the rules and lasts for one training. Its `find` makes an `AttributeSurvey`, which applies them once.
 """
 
-import io
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
-from types import FunctionType, MethodType, SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import Any, Final
-from zlib import crc32
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from zrun.state.attributes.class_names import ClassNames, names_by_member, package_of
+from zrun.state.attributes.fingerprints import Fingerprinter, is_stateful, is_watched
 from zrun.state.audit.exemptions import Exemptions, declared_transient
-from zrun.state.audit.usage import REFLECTION, Usage, functions_of, module_of, names_in
 from zrun.state.data.sampler_state import is_plain_data
 from zrun.state.data.walker import (
     CONTAINERS,
@@ -42,7 +40,6 @@ from zrun.state.data.walker import (
     is_pure_python,
     items_of,
     may_hold,
-    members_of,
 )
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import address
@@ -53,29 +50,9 @@ SELF: Final = "self"
 MAX_VALUES: Final = Walker.budget
 """An attribute with more is a history or a data set."""
 MAX_TENSORS: Final = 4096
-FRAMEWORKS: Final = frozenset(
-    {"builtins", "torch", "torchmetrics", "transformers", "accelerate", "peft", "deepspeed", "zrun"}
-    | {"lightning", "lightning_fabric", "pytorch_lightning"}
-)
-_SERVICES: Final = frozenset(
-    {"logging", "loguru", "structlog", "tqdm", "rich", "io", "_io", "tempfile", "csv", "_csv", "gzip", "codecs"}
-    | {"threading", "_thread", "concurrent", "socket", "subprocess", "requests", "httpx", "fsspec", "psutil"}
-    | {"wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "swanlab", "aim", "trackio"}
-    | {"tokenizers", "datasets", "evaluate", "huggingface_hub", "vllm", "matplotlib", "omegaconf", "codecarbon"}
-    | {"albumentations", "monai"}
-)
-"""The packages whose objects write output, talk to a service, hold constants or belong to the data. None is watched."""
-_PROCESS_BOUND: Final = {"trl": ("_last_loaded_step", "_weave_initialized")}
-"""By package, the attributes that describe the process. TRL's say what it has sent to vLLM and to Weave."""
-_PART_OF_WEIGHT: Final = {"bitsandbytes": ("quant_state",)}
-"""By package, the attributes that are saved with a weight. A 4-bit weight's scales have up to an eighth of its size."""
-_SAMPLED_TENSORS: Final = 256
-"""The most tensors to fingerprint in one container. Reading a tensor may wait for the device."""
 _PROBED_ITEMS: Final = 256
 _PROBED_INNER_ITEMS: Final = 8
 _PROBED_LEVELS: Final = 3
-_MAX_BUFFER_BYTES: Final = 4 << 20
-_MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 
 
 def by_class(owners: Iterable[Any]) -> dict[str, Any]:
@@ -87,75 +64,6 @@ def by_class(owners: Iterable[Any]) -> dict[str, Any]:
             name += "+"
         by_name[name] = owner
     return by_name
-
-
-def package_of(definition: Any) -> str:
-    """Return the top-level package that defines a class or function."""
-    return str(getattr(definition, "__module__", None) or "builtins").partition(".")[0]
-
-
-def _names_by_member(base: type) -> dict[str, set[str]]:
-    """Return the names that each member of one class uses, without those of its bases.
-
-    A function counts only if it is defined on the same side as its class. So a framework's method does not become the
-    script's by being wrapped, and a script's patch of a framework's class hides no attribute.
-    """
-    is_frameworks = package_of(base) in FRAMEWORKS
-    names: dict[str, set[str]] = {}
-    for name, member in vars(base).items():
-        names[name] = set()
-        for function in functions_of(member):
-            if is_frameworks == (module_of(function).partition(".")[0] in FRAMEWORKS):
-                names[name] |= names_in(function)
-    return names
-
-
-def _is_own_method(owner: Any, key: str, value: Any) -> bool:
-    """Whether the attribute only repeats the class's method, as `forward` does once Lightning has redirected it."""
-    return type(value) is MethodType and value.__self__ is owner and value.__func__ is getattr(type(owner), key, None)
-
-
-class _Names:
-    """The attribute names that the methods of one class mention, by who mentions them.
-
-    `script` has those in the script's methods, and `framework` those only in a framework's. `loaded` has the names that
-    the script's load hooks may set, and `ignored` those that are never state.
-    """
-
-    def __init__(
-        self, kind: type, load_hooks: Collection[str], by_member: Callable[[type], dict[str, set[str]]]
-    ) -> None:
-        methods: dict[str, set[str]] = {}
-        framework: set[str] = set()
-        self.packages = set(map(package_of, kind.__mro__)) - FRAMEWORKS
-        for base in kind.__mro__:
-            if package_of(base) in self.packages:
-                for name, names in by_member(base).items():
-                    methods.setdefault(name, set()).update(names)
-            else:
-                framework.update(*by_member(base).values())
-
-        self.script = set[str]().union(*methods.values())
-        self.framework = framework - self.script
-        self.inherited = framework
-        """All names that a framework's methods mention, whether or not the script's do too."""
-
-        # Follow the load hooks into the methods that they mention. With reflection, they may set any name.
-        loaded = [name for name in load_hooks if name in methods]
-        for name in loaded:  # grows during the iteration
-            loaded += methods.get(name, set()).difference(loaded)
-        self.loaded = (self.script if (REFLECTION - {"getattr"}) & set(loaded) else set(loaded)) - framework
-
-        usage = Usage(kind)
-        process_bound = [name for package in self.packages for name in _PROCESS_BOUND.get(package, ())]
-        internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
-        with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
-        self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
-        members = (member for base in reversed(usage.user_classes) for member in vars(base).items())
-        self.shared = {
-            name: value for name, value in members if type(value) in {list, dict} and not name.startswith("__")
-        }
-        """Class attributes that an instance can change in place."""
 
 
 class Attributes:
@@ -193,8 +101,8 @@ class Attributes:
 
         self._addresses: set[int] | None = None
         """The addresses of the known tensors, since the last `find`."""
-        self._classes: dict[type, _Names] = {}
-        self._by_member = cache(_names_by_member)  # a model's classes share most of their bases
+        self._classes: dict[type, ClassNames] = {}
+        self._by_member = cache(names_by_member)  # a model's classes share most of their bases
 
         roots = [self.names(owner) for owner in owners().values()]
         self._named = set[str]().union(*(root.script for root in roots))
@@ -206,9 +114,9 @@ class Attributes:
             (component.device for component in self._known.values() if isinstance(component, nn.Parameter)), "cpu"
         )
 
-    def names(self, owner: Any) -> _Names:
+    def names(self, owner: Any) -> ClassNames:
         if (kind := type(owner)) not in self._classes:
-            self._classes[kind] = _Names(kind, self._load_hooks, self._by_member)
+            self._classes[kind] = ClassNames(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
 
     def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "AttributeSurvey":
@@ -262,7 +170,7 @@ class Attributes:
             return False
         if self.is_script(kind) or isinstance(value, (Namespace, SimpleNamespace)) or is_stateful(value):
             return True
-        return is_pure_python(kind) and _is_watched(value) and all(map(is_plain_data, attributes_of(value).values()))
+        return is_pure_python(kind) and is_watched(value) and all(map(is_plain_data, attributes_of(value).values()))
 
     def is_known(self, value: Any) -> bool:
         """Whether something else saves it, or a step derives it, like FSDP's views of gathered parameters."""
@@ -291,24 +199,22 @@ class Attributes:
         return tensors
 
 
-class AttributeSurvey(Walker):
+class AttributeSurvey(Fingerprinter):
     """One walk over the owners. `attributes` has what it found, by `owner.attribute`, each after its owner.
-
-    An object with a state_dict() is saved through that, unless it is late: then it has to be built from its attributes.
 
     `Walker.walk` yields an entry for each value, beginning with the top-level owners, which have no `holder`. It then
     calls two overrides: `items` for what to follow as `path[key]`, and `members` for what to follow as `path.name`. If
-    both return None, it does not enter the value. `Walker.fingerprint` calls the overrides `sample`, `of_tensor` and
-    `of_object`.
+    both return None, it does not enter the value.
     """
 
-    def __init__(self, source: Attributes, is_late: Callable[[str, Any], bool]) -> None:
-        super().__init__()
+    _rules: Attributes
+
+    def __init__(self, rules: Attributes, is_late: Callable[[str, Any], bool]) -> None:
+        super().__init__(rules)
         self.owners: dict[str, Found] = {}
         self.attributes: dict[str, Found] = {}
-        self._source = source
         self._is_late = is_late
-        for entry in self.walk(source.owners().items()):
+        for entry in self.walk(rules.owners().items()):
             if entry.is_attribute:
                 self.attributes[entry.path] = entry
 
@@ -319,7 +225,7 @@ class AttributeSurvey(Walker):
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         """Follow a container only if it may lead to an owner, and either whole or not at all."""
         container = entry.value
-        if self._is_further_module(entry):
+        if self._is_outside_module(entry):
             return list(container.named_children()) or None
         if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
             return None
@@ -334,83 +240,43 @@ class AttributeSurvey(Walker):
             it has one                             callback.meter, which is not entered
             it has one, and is an item of a list   callback.meters[0].self and callback.meters[0].count
         """
-        rules = self._source
+        rules = self._rules
         owner = entry.value
         is_root = entry.holder is None
 
-        if self._is_further_module(entry) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
+        if self._is_outside_module(entry) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
             if self._is_late(entry.path, owner):
-                return None
+                return None  # a restart cannot build a module
         elif not is_root and not rules.is_owner(owner):
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
-            if _is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
+            if is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
                 self.opaque[entry.path] = owner  # `zrun describe` lists these as seen only in part
             return None
 
-        if is_stateful(owner):
-            is_built_from_attributes = not is_root and rules.is_script(type(owner)) and self._is_late(entry.path, owner)
-            if entry.is_attribute and not is_built_from_attributes:
+        if is_stateful(owner) and not self._is_built_from_attributes(entry):
+            if entry.is_attribute:
                 return None  # the holder's attribute is saved through this state_dict()
             path = f"{entry.path}.{SELF}"
-            if not is_built_from_attributes and not rules.is_exempt(path, owner):
-                self.attributes[path] = Found(path, owner, self.budget, entry, SELF)
+            if not rules.is_exempt(path, owner):
+                self.attributes[path] = Found(path, owner, self.budget, holder=entry, key=SELF)
 
         self.owners[entry.path] = entry
         return rules.of(entry.path, owner)
 
-    def _is_further_module(self, entry: Found) -> bool:
+    def _is_built_from_attributes(self, entry: Found) -> bool:
+        """Whether a restart lacks this object of the script, so that there is nothing to load a state_dict() into."""
+        if entry.holder is None:
+            return False
+        return self._rules.is_script(type(entry.value)) and self._is_late(entry.path, entry.value)
+
+    def _is_outside_module(self, entry: Found) -> bool:
         """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""
-        return (
-            entry.holder is not None and isinstance(entry.value, nn.Module) and not self._source.is_known(entry.value)
-        )
+        return entry.holder is not None and isinstance(entry.value, nn.Module) and not self._rules.is_known(entry.value)
 
-    def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
-        """Return the items of a container to fingerprint, and fewer of them if the first one holds a tensor."""
-        first = next(digests.leaves(items_of(container, 1)[0][1]), None) if container else None
-        return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first) else budget)
 
-    def of_tensor(self, tensor: torch.Tensor) -> Any:
-        return None if self._source.is_known(tensor) else super().of_tensor(tensor)
-
-    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
-        if self._source.is_known(value):
-            return None
-        if isinstance(value, nn.Module):
-            return self.fingerprint(self._source.tensors_of(value))
-        identity = super().of_object(value, budget, nesting)
-        # `paths` has the objects that the walk has entered, whose attributes get fingerprints of their own.
-        if id(value) in self.paths or is_generator(value) or not nesting:
-            return identity
-
-        if (
-            isinstance(value, Iterator)
-            and not isinstance(value, io.IOBase)
-            and package_of(type(value)) not in _SERVICES
-        ):
-            return object()  # its position cannot be seen, so it counts as changed
-        try:
-            return identity, self.fingerprint(self._watched_in(value), budget // 2, nesting - 1)
-        except Exception:  # such as a proxy whose target is gone
-            return identity
-
-    def _watched_in(self, value: Any) -> Any:
-        """Return the visible state of a value that the walk has not entered."""
-        if isinstance(value, FunctionType):
-            return members_of(value) if is_user_module(value.__module__ or "") else None
-        if self._source.is_script(type(value)):
-            return None if is_stateful(value) else attributes_of(value)
-        if not _is_watched(value):
-            return None
-
-        public = {
-            name: member if _digest_of_buffer(member) is None else _digest_of_buffer(member)
-            for name, member in attributes_of(value).items()
-            if "cache" not in name and (not name.startswith("_") or package_of(type(member)) == "ctypes")
-        }
-        length = None
-        with suppress(Exception):
-            length = len(value)
-        return _digest_of_buffer(value), length, public
+def _is_own_method(owner: Any, key: str, value: Any) -> bool:
+    """Whether the attribute only repeats the class's method, as `forward` does once Lightning has redirected it."""
+    return type(value) is MethodType and value.__self__ is owner and value.__func__ is getattr(type(owner), key, None)
 
 
 def _metric_states(module: nn.Module) -> tuple[str, ...]:
@@ -425,20 +291,8 @@ def owner_of(entry: Found) -> Any:
     return entry.holder.value
 
 
-def is_stateful(value: Any) -> bool:
-    """Whether it is saved through its state_dict(). Data sets and loaders are not: reading restores their position."""
-    kind = type(value)
-    has_methods = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
-    return has_methods and not hasattr(kind, "__iter__") and not isinstance(value, nn.Module)
-
-
 def holds_tensors(value: Any) -> bool:
     return is_stateful(value) or isinstance(next(digests.leaves(value, 1), None), (torch.Tensor, nn.Module))
-
-
-def _is_watched(value: Any) -> bool:
-    """Whether a change inside this object of another library would be a loss."""
-    return isinstance(value, bytearray) or package_of(type(value)) not in FRAMEWORKS | _SERVICES
 
 
 def _may_hold_objects(container: Any) -> bool:
@@ -453,11 +307,3 @@ def _may_hold_objects(container: Any) -> bool:
         containers = [member for member in values if isinstance(member, CONTAINERS)][:_PROBED_ITEMS]
         values = [item for inner in containers for _, item in probe.sample(inner, _PROBED_INNER_ITEMS)]
     return False
-
-
-def _digest_of_buffer(value: Any) -> int | None:
-    """Return a checksum of native memory, such as an `array.array` or a `multiprocessing.Value`."""
-    if may_hold(value) and not isinstance(value, CONTAINERS):
-        with suppress(TypeError, ValueError, BufferError), memoryview(value) as view:
-            return crc32(view.tobytes()) if view.nbytes <= _MAX_BUFFER_BYTES else view.nbytes
-    return None

@@ -12,7 +12,7 @@ The same look at the code also recognizes the paths of temporary files, which a 
 import ast
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from typing import Any, Final
 
@@ -99,16 +99,19 @@ class Clocks:
             calls = self._calls[owner, attribute] = set()
             attributes = [attribute]
             for current in attributes:  # grows during the iteration
-                for tree in (method.tree for method in self._source.using(owner, current)):
-                    values = [value for target, value in assignments(tree) if is_own(target, current)]
-                    for node in (node for value in values for node in inputs_of(tree, value)):
-                        if isinstance(node, ast.Call):
-                            calls.update(chain_of(node.func)[-1:])
-                        elif (
-                            isinstance(node, ast.Attribute) and is_own(node, node.attr) and node.attr not in attributes
-                        ):
-                            attributes.append(node.attr)
+                for node in self._inputs_of_attribute(owner, current):
+                    if isinstance(node, ast.Call):
+                        calls.update(chain_of(node.func)[-1:])  # "monotonic", of `time.monotonic`
+                    elif isinstance(node, ast.Attribute) and is_own(node, node.attr) and node.attr not in attributes:
+                        attributes.append(node.attr)  # it is computed from another attribute of `self`
         return self._calls[owner, attribute]
+
+    def _inputs_of_attribute(self, owner: type, attribute: str) -> Iterator[ast.AST]:
+        """Yield the syntax nodes of all that the class's methods assign to the attribute."""
+        for method in self._source.using(owner, attribute):
+            for target, value in assignments(method.tree):
+                if is_own(target, attribute):
+                    yield from inputs_of(method.tree, value)
 
 
 def offset_s(clock: str, value: Any) -> float:

@@ -56,13 +56,12 @@ def is_complete(described: dict[str, Any]) -> bool:
 class Merge:
     """Fits one saved value to the edited script. `overridden` then describes the edits that have no effect.
 
-    `exported` says that the value is the result of a state_dict(). Its entries are then restored even if training has
-    never changed them, as the framework would do.
+    The entries of a state_dict() are restored even if training has never changed them, as the framework would do.
     """
 
-    def __init__(self, *, exported: bool) -> None:
+    def __init__(self, *, is_state_dict: bool) -> None:
         self.overridden: list[str] = []
-        self._exported = exported
+        self._is_state_dict = is_state_dict
 
     def merged(self, path: str, saved: Any, old: dict[str, Any], new: dict[str, Any], live: Any) -> Any:
         """Return what to restore, given the `old` and `new` outlines and the `live` value.
@@ -76,15 +75,19 @@ class Merge:
 
         kinds = {old["kind"], new["kind"]}
         is_reshaped = "other" not in kinds and (len(kinds) > 1 or old.get("shape") != new.get("shape"))
-        if is_reshaped and not self._exported:
+        if is_reshaped and not self._is_state_dict:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
 
         if _looks_handwritten(old) and _looks_handwritten(new):
+            edit = f"{path} starts as {new['number']} now, not as {old['number']}"
             is_untouched = outline(saved) == old
-            if is_untouched and not self._exported:
+            if self._is_state_dict:
+                if is_untouched:
+                    self.overridden.append(edit)
+            elif is_untouched:
                 return live
-            if is_untouched or not self._exported:
-                self.overridden.append(f"{path} starts as {new['number']} now, not as {old['number']}")
+            else:
+                self.overridden.append(edit)
 
         entries = entries_of(saved)
         if entries is None or not ("entries" in old and "entries" in new and isinstance(live, dict)):
@@ -99,7 +102,7 @@ class Merge:
                 )
             elif key not in old["entries"] and key not in entries and key in live:
                 merged[key] = live[key]
-        if not self._exported:
+        if not self._is_state_dict:
             for key in old["entries"].keys() - new["entries"].keys():
                 merged.pop(key, None)
         return merged

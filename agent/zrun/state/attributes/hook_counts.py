@@ -5,7 +5,8 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from zrun.state.attributes.attributes import FRAMEWORKS, Attributes, package_of
+from zrun.state.attributes.attributes import Attributes
+from zrun.state.attributes.class_names import FRAMEWORKS, package_of
 
 _OF_MODULES: Final = {
     "_forward_pre_hooks": "forward pre-hooks",

@@ -1,0 +1,135 @@
+"""Chooses the attributes to save: each one from its first change on.
+
+What stays unchanged, such as a vocabulary or a large frozen model, is left to the restarted script. A change shows in
+the attribute's *fingerprint*, which is compared with a *baseline* from before the first step.
+
+The `finder` lists the attributes by paths such as `callback.count`, and one such listing is a *survey*. *Start hooks*
+are the callbacks for the start of training and of an epoch. They run again after a restart.
+"""
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+from torch import nn
+
+from zrun.core.errors import CheckpointError
+from zrun.state.attributes.attributes import Attributes, AttributeSurvey, owner_of
+from zrun.state.attributes.loaded_attributes import LoadedAttributes
+from zrun.state.attributes.records import Serializer, saves_state_dict, values_in
+from zrun.state.attributes.unsavable import Unsavable
+from zrun.state.data.walker import CONTAINERS, Found, is_generator
+from zrun.watch.objects.shards import address
+
+SaveRule = Callable[[str, list[torch.Tensor]], bool]
+"""Given the path and the tensors of a new value, says whether to save it even if it never changes."""
+
+
+class AttributeSaver:
+    """Call `take_baseline` after the set-up and after start hooks, and `make_records` for each save."""
+
+    def __init__(
+        self, finder: Attributes, serializer: Serializer, loaded: LoadedAttributes, unsavable: Unsavable
+    ) -> None:
+        self._finder = finder
+        self._serializer = serializer
+        self._loaded = loaded
+        """What a load of the framework's checkpoint has set. A resume from zrun's state must bring that back too."""
+        self._unsavable = unsavable
+
+        self._baseline: dict[str, tuple[type, type, Any]] = {}
+        """By path: the owner's class, the value's class and the fingerprint, as last taken before the first step."""
+        self._set_up_objects: dict[str, type] = {}
+        """The objects that the set-up and the start hooks create, by path. A restart has them too."""
+        self.paths_to_save: set[str] = set()
+        """The paths that every state saves from now on."""
+        self.left_to_hooks: set[str] = set()
+        """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
+
+    def is_late(self, path: str, value: Any) -> bool:
+        """Whether the object was created after the set-up and the start hooks, so that a restart would lack it."""
+        return self._set_up_objects.get(path) is not type(value)
+
+    def take_baseline(
+        self, saves: SaveRule, *, by_hook: bool, built_by_restore: Collection[str] = ()
+    ) -> AttributeSurvey:
+        """Fingerprint the values that are new since the last call. `by_hook` says that start hooks have set them."""
+        survey = self._finder.find(lambda path, _: path in built_by_restore)
+        for path, entry in (*survey.owners.items(), *survey.attributes.items()):
+            if path not in built_by_restore:
+                self._set_up_objects[path] = type(entry.value)
+
+        for path, entry in survey.attributes.items():
+            fingerprint = survey.state_of(entry)
+            if self._baseline.get(path) == fingerprint:
+                continue
+            self._baseline[path] = fingerprint
+
+            value = entry.value
+            leaves = values_in(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
+            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
+            was_loaded = path in self._loaded.paths
+            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, fingerprint)
+            if saves_state_dict(survey, entry) or is_generator(value):
+                self.paths_to_save.add(path)
+            elif wanted or by_hook or entry.key in self._finder.loaded:
+                self._try_saving(survey, entry, wanted=wanted, by_hook=by_hook)
+        return survey
+
+    def _try_saving(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
+        try:
+            self._serializer.serialize(survey, entry, is_late=self.is_late(entry.path, entry.value))
+        except CheckpointError as error:
+            if by_hook:
+                self.left_to_hooks.add(entry.path)
+            if self._is_in_framework_checkpoint(entry):
+                self._unsavable.report(entry, str(error), is_loaded=True)
+        else:
+            if wanted:
+                self.paths_to_save.add(entry.path)
+
+    def _is_in_framework_checkpoint(self, entry: Found) -> bool:
+        """Whether a load was seen to set this attribute of the script, or the script's load hooks mention it."""
+        is_frameworks = entry.key in self._finder.names(owner_of(entry)).inherited
+        if entry.path in self._loaded.paths and not is_frameworks:
+            return True
+        is_mentioned = entry.key in self._finder.loaded
+        return is_mentioned and not callable(entry.value) and not self._finder.is_owner(entry.value)
+
+    def make_records(self, outlines: dict[str, Any]) -> dict[str, Any]:
+        """Return what to store, by path. The `outlines` of the first values are stored along with it."""
+        records: dict[str, Any] = {}
+        addresses_in_state_dicts: set[int] = set()
+        survey = self._finder.find(self.is_late)
+
+        for path, entry in survey.attributes.items():
+            if path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry):
+                if path in self.left_to_hooks:
+                    records[path] = {"omitted": ""}
+                continue
+
+            self.paths_to_save.add(path)  # even if it returns to its first value
+            is_late = self.is_late(path, entry.value)
+            try:
+                record, tensors = self._serializer.serialize(survey, entry, is_late=is_late)
+            except CheckpointError as error:
+                # "set_up" tells the restore that a restarted script has this object too, though without its changes.
+                is_set_up = not is_late and not isinstance(entry.value, (str, *CONTAINERS))
+                records[path] = {"omitted": str(error), "set_up": is_set_up}
+                self._unsavable.report(entry, str(error))
+                continue
+
+            addresses = set(map(address, tensors))
+            if "state" in record:
+                is_needed = bool(record["state"])
+                addresses_in_state_dicts |= addresses - {0}  # 0 is that of any tensor without memory
+            else:
+                # Tensors that a state_dict() has returned already are not saved a second time.
+                is_needed = not addresses or not addresses <= addresses_in_state_dicts
+            if is_needed:
+                records[path] = record
+                if path in outlines:
+                    record["outline"] = outlines[path]
+
+        self._unsavable.report_unreachable(survey, records, self.is_late)
+        return records
