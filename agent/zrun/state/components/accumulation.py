@@ -38,31 +38,13 @@ class Accumulation:
         self.unprotected: set[str] = set()
         """Optimizers that have consumed gradients from a step that another optimizer made resumable."""
 
-        def stepped(optimizer: object) -> None:
-            self._stepped = True
-            self._ran.add(id(optimizer))
-            if carried := self._carried.pop(id(optimizer), None):
-                name, parameter, gradient_ref = carried
-                # The same tensor means that zero_grad() has not dropped the gradient since that step.
-                if parameter.grad is not None and parameter.grad is gradient_ref():
-                    self.unprotected.add(name)
-
         self._patches = acquire("accumulation") if train_state.optimizers else None
         if self._patches is not None:
-            self._patches.on_step(AFTER_STEP, stepped)
+            self._patches.on_step(AFTER_STEP, self._optimizer_stepped)
 
     def close(self) -> None:
         if self._patches is not None:
             self._patches.remove()
-
-    def _track_idle_optimizers(self) -> None:
-        """Remember one gradient of each optimizer that has not run, to see later whether its update still uses it."""
-        for name, optimizer in self._train_state.optimizers.items():
-            if id(optimizer) not in self._ran:
-                for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
-                    if parameter.grad is not None:
-                        self._carried[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
-                        break
 
     def under_way(self) -> bool:
         """Whether the step that has just ended leaves gradients that no optimizer has consumed."""
@@ -79,7 +61,8 @@ class Accumulation:
             return False
 
         trained = [parameter for group in self._train_state.param_groups() for parameter in group["params"]]
-        previous_versions, self._versions = self._versions, [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
+        previous_versions = self._versions
+        self._versions = [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
         if previous_versions and previous_versions != self._versions:
             return False  # updated by an optimizer that is not torch's
         return any(parameter.grad is not None for parameter in trained) or any(
@@ -87,6 +70,24 @@ class Accumulation:
             for model in self._train_state.models.values()
             for module in model.modules()
         )
+
+    def _track_idle_optimizers(self) -> None:
+        """Remember one gradient of each optimizer that has not run, to see later whether its update still uses it."""
+        for name, optimizer in self._train_state.optimizers.items():
+            if id(optimizer) not in self._ran:
+                for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+                    if parameter.grad is not None:
+                        self._carried[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
+                        break
+
+    def _optimizer_stepped(self, optimizer: object) -> None:
+        self._stepped = True
+        self._ran.add(id(optimizer))
+        if carried := self._carried.pop(id(optimizer), None):
+            name, parameter, gradient_ref = carried
+            # The same tensor means that zero_grad() has not dropped the gradient since that step.
+            if parameter.grad is not None and parameter.grad is gradient_ref():
+                self.unprotected.add(name)
 
 
 def _has_unreduced_gradients(module: nn.Module) -> bool:

@@ -9,6 +9,8 @@ compared together to keep the messages small (zrun.state.tensors.families).
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
+from itertools import cycle
+from typing import Any
 
 from zrun.formats.checkpoint.catalog import Catalog
 from zrun.state.parts import Parts
@@ -32,54 +34,58 @@ def compare_parts(
     The shards' tags say how they are replicated. `most_writers` limits how many ranks share the writing of equal
     shards, and `preferred` has the ranks to choose for that if possible.
 
-    Rank 0's `Judge` leads three rounds. `parts.collect` sends to rank 0, and `parts.answer` returns its reply:
-
-        each part sends                                 rank 0 replies with
-        the names, shapes and offsets of its shards     each shard's unit, and the units that other parts hold too
-        one digest for each of those shared units       the disputed units, whose digests differ between parts
-        one digest for each shard of a disputed unit    verdicts: who holds equal content, and how it is stored
-
-    In a running job, a rank has only its own part, so the outer lists have one item.
+    `parts.collect` sends to rank 0, and `parts.answer` returns what its `Judge` replies. Their lists have an item for
+    each part, and in a running job a rank has only one.
     """
-    # Only rank 0 ever builds the judge, inside `parts.answer`.
-    judge = cache(partial(Judge, *_collect(parts, shards)))
-    # For each part, `units` has {unit: indices of its shards}, and `shared` the units that other parts hold too.
-    units = [
-        _members(part_shards, unit_numbers)
-        for part_shards, unit_numbers in zip(shards, parts.answer(lambda: judge().units), strict=True)
-    ]
+    # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
+    judge = cache(partial(Judge, *_collect(parts, shards)))  # only rank 0 calls this
+    unit_numbers = parts.answer(lambda: judge().units)
+    own = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
     shared = parts.answer(lambda: judge().shared())
-    digests = digests_of(
-        [
-            [index for unit in asked for index in part_units[unit]]
-            for part_units, asked in zip(units, shared, strict=True)
-        ]
-    )
+    digests = digests_of([part.indices_in(units) for part, units in zip(own, shared, strict=True)])
+    for part, part_digests in zip(own, digests, strict=True):
+        part.digests = part_digests
 
-    def listed(asked: Sequence[list[int]]) -> list[dict[int, list[str]]]:
-        """Return, for each part, the digests of the shards in each unit that rank 0 has `asked` for."""
-        return [
-            {unit: [sums[index] for index in part_units[unit]] for unit in sorted(chosen)}
-            for part_units, sums, chosen in zip(units, digests, asked, strict=True)
-        ]
+    # Round 2: one digest for each shared unit shows the units that differ between parts.
+    summaries = parts.collect([part.summaries(units) for part, units in zip(own, shared, strict=True)])
+    disputed = parts.answer(lambda: judge().disputed(summaries))
 
-    # First one digest for each unit, and then one for each shard of the units that differ.
-    summaries = parts.collect([{unit: _summary(sums) for unit, sums in by_unit.items()} for by_unit in listed(shared)])
-    details = parts.collect(listed(parts.answer(lambda: judge().disputed(summaries))))
+    # Round 3: one digest for each shard of those units gives the verdicts, on who holds equal content.
+    details = parts.collect([part.details(units) for part, units in zip(own, disputed, strict=True)])
     answers = parts.answer(lambda: judge().verdicts(details))
+    return [
+        assign(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
+        for number, part, answer in zip(parts.own, own, answers, strict=True)
+    ]
 
-    comparisons = []
-    for part, part_shards, members, answer in zip(parts.own, shards, units, answers, strict=True):
-        # A unit has either one verdict for all its shards, or one for each.
-        verdicts = {
-            index: unit_verdicts[number % len(unit_verdicts)]
-            for unit, unit_verdicts in answer.items()
-            for number, index in enumerate(members[int(unit)])
-        }
-        comparisons.append(
-            assign(part, part_shards, [verdicts[index] for index in range(len(part_shards))], most_writers, preferred)
-        )
-    return comparisons
+
+class _Part:
+    """The shards of one part, grouped into units."""
+
+    def __init__(self, shards: Sequence[ShardMetadata], unit_numbers: Sequence[int]) -> None:
+        self.shards = shards
+        self.digests: Mapping[int, str] = {}
+        """By a shard's index."""
+        self._members: dict[int, list[int]] = {}
+        """The indices of each unit's shards, in the order of their names."""
+        for index in sorted(range(len(shards)), key=lambda index: shards[index].name):
+            self._members.setdefault(unit_numbers[index], []).append(index)
+
+    def indices_in(self, units: list[int]) -> list[int]:
+        return [index for unit in units for index in self._members[unit]]
+
+    def details(self, units: list[int]) -> dict[int, list[str]]:
+        return {unit: [self.digests[index] for index in self._members[unit]] for unit in sorted(units)}
+
+    def summaries(self, units: list[int]) -> dict[int, str]:
+        return {unit: _summary(digests) for unit, digests in self.details(units).items()}
+
+    def verdicts_by_shard(self, answer: Mapping[str, list[Any]]) -> list[Any]:
+        """The `answer` has for each unit either one verdict for all its shards, or one for each."""
+        by_index: dict[int, Any] = {}
+        for unit, verdicts in answer.items():
+            by_index.update(zip(self._members[int(unit)], cycle(verdicts)))
+        return [by_index[index] for index in range(len(self.shards))]
 
 
 def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
@@ -102,14 +108,6 @@ def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[l
     """Send rank 0 the shards' metadata in two halves: names and whole shapes, and then each part's offsets."""
     condensed = [condense(own) for own in shards]
     return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
-
-
-def _members(shards: Sequence[ShardMetadata], units: Sequence[int]) -> dict[int, list[int]]:
-    """The indices of each unit's shards, in the order of their names."""
-    members: dict[int, list[int]] = {}
-    for index in sorted(range(len(shards)), key=lambda index: shards[index].name):
-        members.setdefault(units[index], []).append(index)
-    return members
 
 
 def _summary(digests: Sequence[str]) -> str:

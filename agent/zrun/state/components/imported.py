@@ -84,28 +84,21 @@ class _Matcher:
     def match_model(self, component: str, model: ModuleIndex) -> None:
         """Rename a model's saved tensors and extra state, and have the tensors read in the script's dtypes."""
         prefix = f"{component}/"
-        # Every key that the model's state_dict() may have, with the one name under which zrun stores that tensor.
-        stored_names = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
-        stored_names |= {alias: prefix + first for alias, first in model.aliases.items()}
-        stored_names |= {
-            alias: stored_names[first] for alias, first in expand_shared(stored_names, shared_modules(model)).items()
-        }
-
+        stored_names = self._stored_names(prefix, model)
         names = [name for name in self.tensors if name.startswith(prefix) and "._extra_state" not in name]
         saved = {name.removeprefix(prefix): self.tensors.pop(name) for name in names}
-        # The root module has the name "". Both attributes are those of a Transformers model.
-        strip, add = _choose_prefix(saved, stored_names, getattr(model.modules[""], "base_model_prefix", ""))
-        obsolete = getattr(model.modules[""], "_keys_to_ignore_on_load_unexpected", None) or ()
+        root = model.modules[""]
+        strip, add = _choose_prefix(saved, stored_names, getattr(root, "base_model_prefix", ""))
 
         for key, entry in saved.items():
             renamed = _rename(key, strip, add)
-            if renamed not in stored_names and (
-                renamed in model.non_persistent or any(re.search(pattern, renamed) for pattern in obsolete)
-            ):
+            if renamed not in stored_names and _is_obsolete(renamed, model):
                 continue
             name = stored_names.get(renamed, prefix + renamed)
-            # The script ties two weights that differ in the source. The made-up name is reported as a mismatch.
-            if _content(self.tensors.setdefault(name, entry)) != _content(entry):
+            if name not in self.tensors:
+                self.tensors[name] = entry
+            elif _content(self.tensors[name]) != _content(entry):
+                # The script ties two weights that differ in the source. The made-up name is reported as a mismatch.
                 self.tensors[f"{prefix}{renamed} (not tied)"] = entry
             # `match_optimizer` looks these up. For `model:actor`, the optimizer may call "fc.weight" "actor.fc.weight".
             self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
@@ -120,6 +113,15 @@ class _Matcher:
             module = _rename(name.removeprefix(prefix), strip, add).removesuffix("_extra_state").rstrip(".")
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
 
+    def _stored_names(self, prefix: str, model: ModuleIndex) -> dict[str, str]:
+        """Map every key that the model's state_dict() may have to the one name under which zrun stores that tensor."""
+        stored_names = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
+        stored_names |= {alias: prefix + first for alias, first in model.aliases.items()}
+        stored_names |= {
+            alias: stored_names[first] for alias, first in expand_shared(stored_names, shared_modules(model)).items()
+        }
+        return stored_names
+
     def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
         """Assign the saved state to the script's parameters, by name if the source has names, and else by position.
 
@@ -131,23 +133,30 @@ class _Matcher:
         kind = self._layout.optimizers[component]
         groups = list(saved)
         for index, (group, names) in enumerate(zip(saved, wanted, strict=False)):
-            keys = group["names"]
             if not _same_algorithm(group["settings"], settings):
                 kind = "another kind of optimizer"
-            if all(isinstance(key, str) for key in keys):
-                present = set(keys)
-                keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
-            has_all_keys = len(group["names"]) == len(names) and None not in keys
-            if has_all_keys and all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True)):
+            if self._assign_group(component, group["names"], names):
                 groups[index] = group | {"names": names}
             else:
                 kind = f"an optimizer with other parameters in group {index}"
         self.values[component] = {"kind": kind, "groups": groups}
 
+    def _assign_group(self, component: str, saved_keys: list[Any], names: list[str]) -> bool:
+        """Give the parameters `names` the state of one saved group. Return False if they are other parameters."""
+        if len(saved_keys) != len(names):
+            return False
+        keys = saved_keys
+        if all(isinstance(key, str) for key in saved_keys):
+            present = set(saved_keys)
+            keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
+        if None in keys:
+            return False
+        return all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True))
+
     def _assign(self, component: str, key: object, parameter: str) -> bool:
         """Give a parameter the state that the source has under `key`. Return False if its shape does not fit."""
-        state = self.values.get(f"{component}/state/{key}")
-        self.values[f"{component}/{parameter}"] = state = copy(state)
+        state = copy(self.values.get(f"{component}/state/{key}"))
+        self.values[f"{component}/{parameter}"] = state
         if not isinstance(state, dict) or parameter not in self._layout.tensors:
             return True
 
@@ -184,6 +193,12 @@ class _Matcher:
         if entry.dtype != dtype and {entry.dtype, dtype} <= _FLOATS:
             self.values[STORED_DTYPES].setdefault(name, entry.dtype)
             self.tensors[name] = replace(entry, dtype=dtype)
+
+
+def _is_obsolete(key: str, model: ModuleIndex) -> bool:
+    """Whether the model no longer saves this buffer, or is a Transformers model that says to ignore the key."""
+    patterns = getattr(model.modules[""], "_keys_to_ignore_on_load_unexpected", None) or ()
+    return key in model.non_persistent or any(re.search(pattern, key) for pattern in patterns)
 
 
 def _public_fields(state: Mapping[str, Any]) -> set[str]:

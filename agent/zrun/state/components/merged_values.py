@@ -9,6 +9,7 @@ Ranks with the same keys form a group. Only its first rank sends all its values;
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from zrun.formats.checkpoint.manifest import HOLDERS
@@ -62,11 +63,9 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
     """
     shared: Values = {}
     exceptions_by_rank: dict[int, Values] = {}
-    groups_by_key: dict[str, list[int]] = {}
-    for number, (values, ranks) in enumerate(groups):
+    for values, ranks in groups:
         for key, value in values.items():
             shared.setdefault(key, value)
-            groups_by_key.setdefault(key, []).append(number)
         differing = _differing(values, shared)
         for rank in ranks:
             exceptions = differing
@@ -75,22 +74,32 @@ def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes
             if exceptions:
                 exceptions_by_rank[rank] = exceptions
 
+    if exceptions_by_rank:
+        shared[RANKS] = {str(rank): exceptions_by_rank[rank] for rank in sorted(exceptions_by_rank)}
+    if holders := _holders(groups, strategy):
+        shared[HOLDERS] = holders
+    return shared
+
+
+def _holders(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str) -> dict[str, list[int]]:
+    """Return, for each key that some ranks lack, the ranks that have it."""
+    groups_by_key: dict[str, list[int]] = {}
+    for number, (values, _) in enumerate(groups):
+        for key in values:
+            groups_by_key.setdefault(key, []).append(number)
+
+    @cache  # many keys have the same holders
+    def ranks_of(*numbers: int) -> list[int]:
+        return sorted(rank for number in numbers for rank in groups[number][1])
+
     # These strategies spread one optimizer's state over the ranks. After a change of strategy, any rank may need any
     # of it, so no holders are recorded for the optimizer's keys.
     partitioned = ("optimizer", f"{placement.PREFIX}optimizer") if strategy in ("zero1", "fsdp1", "") else ()
-    # For each key that some groups lack, the numbers of the groups that have it. `holders` turns those into ranks.
-    rare = {
-        key: tuple(held)
-        for key, held in groups_by_key.items()
-        if len(held) < len(groups) and not key.startswith(partitioned)
+    return {
+        key: ranks_of(*numbers)
+        for key, numbers in groups_by_key.items()
+        if len(numbers) < len(groups) and not key.startswith(partitioned)
     }
-    holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
-
-    if exceptions_by_rank:
-        shared[RANKS] = {str(rank): exceptions_by_rank[rank] for rank in sorted(exceptions_by_rank)}
-    if rare:
-        shared[HOLDERS] = {key: holders[held] for key, held in rare.items()}
-    return shared
 
 
 def _differing(values: Mapping[str, Any], others: Mapping[str, Any]) -> Values:

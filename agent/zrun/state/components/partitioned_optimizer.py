@@ -71,9 +71,8 @@ class PartitionedOptimizerState(OptimizerState):
         self._partitions = {**weights, **updated_partitions}
         self._masters: Groups | None = None
         """The flat master weights of each group, if the optimizer updates those instead of the model's weights."""
-        # A partition that is updated, but is none of the model's, holds master weights. The engine may then empty
-        # `param_groups` between steps, so the groups are kept here.
-        if not updated_partitions.keys() <= weights.keys():
+        has_master_weights = bool(updated_partitions.keys() - weights.keys())
+        if has_master_weights:  # the engine may then empty `param_groups` between steps, so keep the groups here
             self._masters = [[member.tensor for member in group if isinstance(member, Partition)] for group in groups]
             self._initial_groups = self._masters
 
@@ -176,49 +175,51 @@ class PartitionedOptimizerState(OptimizerState):
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
 
-        # Otherwise assemble it from the parameters' entries, which all have the same structure. One is the template.
-        # A scalar parameter is the last choice, because its `exp_avg` and its `step` have the same shape.
         for segment in segments:
             require_portable(source, self._key(segment))
-        template = max(segments, key=lambda segment: len(segment.shape))
-        key = self._key(template)
-        live_tensors: dict[str, torch.Tensor] = {}
-        encode(dict(previous or {}), key, live_tensors)  # only to fill `live_tensors`
+        return self._assemble_entry(allocator, parameter, segments, previous)
 
-        saved_names = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
-        path_of = {name: path for path, name in saved_names[template].items()}
+    def _assemble_entry(
+        self, allocator: StateAllocator, flat: torch.Tensor, segments: list[Segment], previous: Any
+    ) -> Any:
+        """Build a partition's entry from those of its parameters, in the tensors of its `previous` entry if any."""
+        source = allocator.source
+        # All entries have the same structure, so one is decoded, as the template. A scalar parameter is the last
+        # choice, because its `exp_avg` and its `step` have the same shape.
+        template = max(segments, key=lambda segment: len(segment.shape))
+        live_tensors: dict[str, torch.Tensor] = {}
+        encode(dict(previous or {}), self._key(template), live_tensors)  # only to fill `live_tensors`
+        names_by_field = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
+        field_of = {name: field for field, name in names_by_field[template].items()}
 
         def read(name: str) -> torch.Tensor:
-            """Return the partition's counterpart of the template's tensor `name`.
-
-            With the template `a`, `decode` asks for `optimizer/model/a/exp_avg`. `path_of` reduces that to the path of
-            `exp_avg`, at which `saved_names` has `optimizer/model/b/exp_avg` for the segment of `b`. Each segment's
-            range of the flat tensor is filled from the tensor that is found in this way.
-            """
+            """Given the name of the template's `exp_avg`, return the `exp_avg` of the whole partition."""
             target = live_tensors.get(name)
-            # Scalar state, such as `step`, comes from the template alone.
-            if not source.shape(name) and (len(template.shape) or name.endswith(_SCALAR_STATE_SUFFIXES)):
+            is_scalar_state = not source.shape(name) and (len(template.shape) or name.endswith(_SCALAR_STATE_SUFFIXES))
+            if is_scalar_state:
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target
 
             if target is None:
-                dtype = source.dtype(name)
-                if (
-                    self._masters
-                    and dtype.is_floating_point
-                    and not source.has(f"master/{self._name(template.parameter)}")
-                ):
-                    dtype = parameter.dtype  # saved without master weights, perhaps in half precision
-                device = placement.find_device(source, name, allocator.parameter)
-                target = torch.zeros_like(parameter.detach(), dtype=dtype, device=device)
-
+                target = self._allocate_flat(allocator, name, flat, template)
+            field = field_of[name]
             for segment in segments:
-                for shard in shards_of(saved_names[segment][path_of[name]], target, segment):
+                for shard in shards_of(names_by_field[segment][field], target, segment):
                     fill_converted(source, shard)
             return target
 
-        return decode(source.values[key], read)
+        return decode(source.values[self._key(template)], read)
+
+    def _allocate_flat(
+        self, allocator: StateAllocator, name: str, flat: torch.Tensor, template: Segment
+    ) -> torch.Tensor:
+        source = allocator.source
+        dtype = source.dtype(name)
+        if self._masters and dtype.is_floating_point and not source.has(f"master/{self._name(template.parameter)}"):
+            dtype = flat.dtype  # saved without master weights, perhaps in half precision
+        device = placement.find_device(source, name, allocator.parameter)
+        return torch.zeros_like(flat.detach(), dtype=dtype, device=device)
 
 
 def _tensor_names(encoded: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], str]:

@@ -12,7 +12,8 @@ The same checksums reveal weights that have diverged: they differ between ranks 
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from zrun.core.errors import CheckpointError
 from zrun.core.strings.formatting import format_list
@@ -40,6 +41,14 @@ class Divergence:
         return f"{self.tensor} on {_listed(outliers)} differs from {_listed(self.groups[0])}"
 
 
+class _Group(NamedTuple):
+    """The shards that this rank shares with one replica group."""
+
+    keys_digest: str
+    indices: list[int]
+    """In an order that is common to all its ranks."""
+
+
 class Replicas:
     """Keeps the result of the last full comparison, and confirms or renews it at each `compare`.
 
@@ -51,21 +60,16 @@ class Replicas:
         self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
     ) -> None:
         self.consensus = consensus
-        self._on_divergence = on_divergence
+        self._weight_watch = _WeightWatch(on_divergence)
         self._writers = writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
         """The last full result. By shard index, `groups` divides the holders into sets with equal content, and `equal`
         has the set that this rank is in. Only the lowest rank that holds a shard gets its `groups`.
         """
-        self._groups: dict[str, tuple[str, list[int]]] = {}
-        """For each of this rank's replica groups: a digest of its shards' keys, and their indices."""
+        self._groups: dict[str, _Group] = {}
         self._count = 0
         """The number of calls of `compare`."""
-        self._first_sums: dict[str, str] = {}
-        """The checksum that each weight had when it was first found equal on all its holders."""
-        self._lockstep: set[str] = set()
-        """Weights that were seen to change and stay equal: the script synchronizes them itself."""
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
         """Return which ranks hold shards equal to this rank's, and who writes them. Collective.
@@ -76,43 +80,55 @@ class Replicas:
             (shard.name, shard.local.dtype, shard.shape, shard.offsets, shard.local.shape, shard.copies)
             for shard in shards
         ]
-        sums: dict[int, str] = {}  # checksums by shard index, which both functions below add to
+        sums: dict[int, str] = {}  # the checksums computed so far, by shard index
         self._count += 1
 
-        def group_digests() -> dict[str, str] | None:
-            """Return a digest for each replica group, or None to ask for a full comparison."""
-            if problem is not None:
-                raise CheckpointError(problem)
-            if layout != self._layout or self._may_have_converged():
-                return None
-            members = [index for _, group in self._groups.values() for index in group]
-            _add_checksums(sums, shards, [index for index in members if self._is_undecided(shards[index], weights)])
-            return {
-                key: sha([names, pack_checksums([shards[index].local for index in group])])[:32]
-                for key, (names, group) in self._groups.items()
-            }
-
-        def checksums_of(shared: list[list[int]]) -> list[dict[int, str]]:
-            """Compute the checksums that `compare_parts` asks for. Both outer lists have one item, for this rank."""
-            self._raise_everywhere(_result_or_error(lambda: _add_checksums(sums, shards, shared[0]))[1])
-            return [sums]
-
-        # The quick check. If any rank sends None, or a group's digests differ, all ranks make the full comparison.
-        digests, failure = _result_or_error(group_digests)
+        digests, failure = _result_or_error(partial(self._group_digests, shards, weights, layout, sums, problem))
         digests_of_ranks = self.consensus.gather_on_rank_zero(digests)
-        if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(digests_of_ranks)):
-            described, late_failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
-            self._raise_everywhere(failure or late_failure)
-            (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
-            self._groups = _replica_groups(shards, self._comparison.equal)
+        is_confirmed = self.consensus.broadcast_from_rank_zero(
+            self.consensus.rank == 0 and _consistent(digests_of_ranks)
+        )
+        if not is_confirmed:
+            self._compare_fully(shards, sums, failure)
             self._layout = layout
 
-        self._check_weights(shards, weights, sums)
+        self._weight_watch.check(shards, weights, sums, self._comparison)
         return self._comparison
 
-    def _is_undecided(self, shard: Shard, weights: Collection[str]) -> bool:
-        """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
-        return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
+    def _group_digests(
+        self,
+        shards: Sequence[Shard],
+        weights: Collection[str],
+        layout: list[Any],
+        sums: dict[int, str],
+        problem: str | None,
+    ) -> dict[str, str] | None:
+        """Return a digest for each replica group, or None to ask for a full comparison."""
+        if problem is not None:
+            raise CheckpointError(problem)
+        if layout != self._layout or self._may_have_converged():
+            return None
+
+        shared = [index for group in self._groups.values() for index in group.indices]
+        undecided = [index for index in shared if self._weight_watch.is_undecided(shards[index], weights)]
+        _add_checksums(sums, shards, undecided)
+        return {
+            ranks: sha([group.keys_digest, pack_checksums([shards[index].local for index in group.indices])])[:32]
+            for ranks, group in self._groups.items()
+        }
+
+    def _compare_fully(self, shards: Sequence[Shard], sums: dict[int, str], earlier_failure: str | None) -> None:
+        described, failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
+        self._raise_everywhere(earlier_failure or failure)
+
+        # `compare_parts` can speak for several ranks, so its lists have one item here.
+        def checksums_of(indices: list[list[int]]) -> list[dict[int, str]]:
+            _, checksum_failure = _result_or_error(lambda: _add_checksums(sums, shards, indices[0]))
+            self._raise_everywhere(checksum_failure)
+            return [sums]
+
+        (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
+        self._groups = _replica_groups(shards, self._comparison.equal)
 
     def _may_have_converged(self) -> bool:
         """Whether to compare shards again that have differed, which is done in calls 1, 2, 4, 8 and so on.
@@ -127,16 +143,34 @@ class Replicas:
                 "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()), failed_ranks=failed
             )
 
-    def _check_weights(self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
+
+class _WeightWatch:
+    """Learns which weights the script keeps equal on all ranks, and notices when they, or DDP's, no longer are."""
+
+    def __init__(self, on_divergence: Callable[[list[Divergence]], None]) -> None:
+        self._on_divergence = on_divergence
+        self._first_sums: dict[str, str] = {}
+        """The checksum that each weight had when it was first found equal on all its holders."""
+        self._lockstep: set[str] = set()
+        """Weights that were seen to change and stay equal: the script synchronizes them itself."""
+
+    def is_undecided(self, shard: Shard, weights: Collection[str]) -> bool:
+        """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
+        return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
+
+    def check(
+        self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str], comparison: Comparison
+    ) -> None:
         """Report weights that differ although DDP or the script has kept them equal so far."""
         diverged: list[Divergence] = []
         for index, checksum in sums.items():
             shard = shards[index]
-            groups = self._comparison.groups[index]
+            groups = comparison.groups[index]
             if shard.name not in weights or not groups:
                 continue
             if len(groups) == 1:  # equal on all ranks that hold it
-                if self._first_sums.setdefault(shard.name, checksum) != checksum:
+                first_checksum = self._first_sums.setdefault(shard.name, checksum)
+                if checksum != first_checksum:
                     self._lockstep.add(shard.name)
             elif shard.copies is Replication.EQUAL or shard.name in self._lockstep:
                 diverged.append(Divergence(shard.name, sorted(groups, key=len, reverse=True)))
@@ -161,20 +195,23 @@ def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Seque
     sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
 
 
-def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, tuple[str, list[int]]]:
-    """For each group of ranks, a digest of the shards that they share, and their indices in an order common to all."""
+def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, _Group]:
     groups: dict[Ranks, list[int]] = {}
     for index in sorted(range(len(shards)), key=lambda index: shards[index].key):
         if len(equal[index]) > 1:
             groups.setdefault(equal[index], []).append(index)
-    return {str(ranks.packed): (sha([shards[index].key for index in group]), group) for ranks, group in groups.items()}
+    return {
+        str(ranks.packed): _Group(sha([shards[index].key for index in group]), group) for ranks, group in groups.items()
+    }
 
 
 def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:
     """Whether every rank sent digests, and the members of each group sent the same one."""
-    seen: dict[str, str] = {}
-    return all(
-        rank_digests is not None
-        and all(seen.setdefault(group, digest) == digest for group, digest in rank_digests.items())
-        for rank_digests in digests
-    )
+    first_digests: dict[str, str] = {}
+    for rank_digests in digests:
+        if rank_digests is None:
+            return False
+        for group, digest in rank_digests.items():
+            if digest != first_digests.setdefault(group, digest):
+                return False
+    return True

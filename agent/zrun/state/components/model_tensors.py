@@ -1,0 +1,90 @@
+"""Lists and loads the tensors of one model, under names such as `model/fc.weight`, where `model` is the `component`.
+
+A ModuleIndex lists the model's parameters, buffers and wrappers. A *shard* is this rank's part of a tensor. An *engine*
+is a wrapper such as DeepSpeed, which its *adapter* describes. *Custom* state is what a module adds by overriding or
+hooking state_dict().
+"""
+
+from collections.abc import Container
+from functools import partial
+from typing import Any
+
+import torch
+
+from zrun.restart.models.module import ModuleIndex, index_module
+from zrun.state.components.custom_state import (
+    CustomState,
+    OmittedState,
+    by_location,
+    has_custom_hooks,
+    overrides_state_dict,
+)
+from zrun.state.tensors import placement
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.values import decode
+from zrun.watch.objects.engines.segments import shards_of
+from zrun.watch.objects.shards import Replication, Shard, inner_tensors, make_shard
+
+
+def model_shards(component: str, model: ModuleIndex, without: Container[str] = ()) -> list[Shard]:
+    shards: list[Shard] = []
+    for name, tensor in (model.parameters | model.buffers).items():
+        if name in without:
+            continue
+        # An engine keeps such a parameter in flat tensors. Each place is a flat tensor and the parameter's range in it.
+        if (places := model.segments.get(id(tensor))) is not None:
+            shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
+            continue
+
+        # DDP keeps synced parameters equal, and overwrites broadcast buffers with those of its first rank.
+        if name in model.synced:
+            copies = Replication.EQUAL
+        elif name in model.broadcast:
+            copies = Replication.FIRST
+        else:
+            copies = Replication.OWN
+        for key, inner in inner_tensors(f"{component}/{name}", tensor).items():
+            shards.append(make_shard(key, inner, copies))
+    return shards
+
+
+def load_tensors(component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
+    for shard in model_shards(component, model):
+        if shard.name not in skip:
+            source.start_fill(shard)
+    source.finish()
+    for name, module in model.extra.items():
+        key = f"{component}/{name}._extra_state"
+        if key in source.values:
+            module.set_extra_state(decode(source.values[key], partial(placement.read, source)))
+
+
+def save_custom(
+    component: str, model: ModuleIndex, custom: list[CustomState], shards: list[Shard], values: dict[str, Any]
+) -> list[str]:
+    """Add the `custom` state to `shards` and `values`, and return the reasons why parts of it are missing."""
+    saved_by_name = by_location(tensors_of(component, model))  # of these, only references are stored
+    return [reason for state in custom for reason in state.save(saved_by_name, shards, values)]
+
+
+def custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
+    """The outermost modules with a custom state_dict(), which includes that of their submodules."""
+    states: list[CustomState] = []
+    covered = {id(adapter.engine) for adapter in model.adapters.values()}
+    modules = model.wrappers | model.modules
+    custom_classes = set(filter(overrides_state_dict, set(map(type, modules.values()))))
+    for name, module in modules.items():
+        if id(module) not in covered and (type(module) in custom_classes or has_custom_hooks(module)):
+            covered.update(map(id, module.modules()))
+            inside = index_module(module)
+            # An engine manages some of this module, and its hooks would gather the whole model in state_dict().
+            if inside.adapters or any(id(inner) in model.replaced for inner in module.modules()):
+                states.append(OmittedState(f"{component}/{name}", module))
+                continue
+            standard = {*inside.parameters, *inside.buffers, *inside.aliases}
+            states.append(CustomState(f"{component}/{name}", module, standard))
+    return states
+
+
+def tensors_of(component: str, model: ModuleIndex) -> dict[str, torch.Tensor]:
+    return {f"{component}/{name}": tensor for name, tensor in (model.parameters | model.buffers).items()}

@@ -1,0 +1,129 @@
+"""Saves and loads all optimizers of a training, with those nested in a wrapper such as SAM.
+
+`with_nested` names the latter like `optimizer/inner:base`. Three things are saved:
+
+    master weights   tensors that only a nested optimizer holds, such as float32 copies of 16-bit parameters
+    the state        `optimizer.state` and the groups, by parameter name
+    custom state     what an optimizer adds by overriding or hooking state_dict()
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from zrun.restart.models.module import ModuleIndex
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.components.custom_state import CustomState, by_location, has_custom_state
+from zrun.state.components.engine_state import EngineState
+from zrun.state.components.optimizer import Groups, OptimizerState, get_groups, is_paged, same_containers
+from zrun.state.components.partitioned_optimizer import PartitionedOptimizerState
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.watch.objects.shards import Replication, Shard, make_shard
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerSet:
+    """Describes the training as it is now, so create one for each save or load."""
+
+    optimizers: Mapping[str, Optimizer]
+    """The outermost optimizers."""
+    models: Mapping[str, ModuleIndex]
+    parameters: dict[str, nn.Parameter]
+    engines: EngineState
+    """Knows which optimizers update the flat tensors, or *partitions*, of a wrapper such as DeepSpeed."""
+    initial_groups: dict[str, Groups]
+    """The groups of each optimizer when it was first seen. One that appears later is added."""
+
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> list[str]:
+        """Add the tensors to `shards` and the rest to `values`. Return the reasons why any state is missing."""
+        tensors = self._master_weights()
+        shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
+        for optimizer in self.states():
+            optimizer.save(shards, values)
+            tensors |= optimizer.tensors
+        custom = self.custom_states().values()
+        saved_by_name = by_location(tensors | self.parameters) if custom else {}
+        return [reason for state in custom for reason in state.save(saved_by_name, shards, values)]
+
+    def load(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Load in place, except the optimizers and parameters in `skip`."""
+        tensors = self._master_weights()
+        for name, tensor in tensors.items():
+            if source.has(name) and _outermost(name) not in skip:
+                source.fill(make_shard(name, tensor, Replication.OWN))
+        for optimizer in self.states():
+            # Older checkpoints have no inner optimizers.
+            if _outermost(optimizer.name) not in skip and optimizer.name in source.values:
+                optimizer.load(source, skip)
+                tensors |= optimizer.tensors
+
+        # An optimizer's state_dict() refers to parameters by position, so it fits only if none of them changed.
+        if skip.isdisjoint(self.parameters):
+            for name, state in reversed(self.custom_states().items()):
+                # A paged optimizer's load_state_dict() would copy all of its state to the device.
+                if _outermost(name) not in skip and not is_paged(with_nested(self.optimizers)[name]):
+                    with same_containers(with_nested(self.optimizers).values()):
+                        state.load(source, tensors | self.parameters)
+
+    def states(self) -> list[OptimizerState]:
+        """Return a saver for each optimizer, and for each one nested in a wrapper that does not share its state."""
+        parameters = self._master_weights()
+        named_ids: set[int] = set()
+        for name, parameter in self.parameters.items():
+            if id(parameter) not in named_ids:  # one that several models share keeps only its first name
+                named_ids.add(id(parameter))
+                parameters[name] = parameter
+        synced = {f"{component}/{name}" for component, model in self.models.items() for name in model.synced}
+
+        def copies(name: str) -> Replication:
+            """EQUAL if DDP keeps this parameter equal on all ranks, and OWN if each rank's copy may differ."""
+            return Replication.EQUAL if name in synced else Replication.OWN
+
+        states: list[OptimizerState] = []
+        for name, optimizer in with_nested(self.optimizers).items():
+            if name in self.optimizers or not any(_shares_state(optimizer, state.optimizer) for state in states):
+                initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
+                groups = self.engines.partitions(optimizer)
+                weights = self.engines.weights
+                if groups is None:
+                    state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
+                else:
+                    state = PartitionedOptimizerState(
+                        name, optimizer, parameters, copies, initial_groups, groups=groups, weights=weights
+                    )
+                states.append(state)
+        return states
+
+    def custom_states(self) -> dict[str, CustomState]:
+        optimizers = with_nested(self.optimizers)
+        return {
+            name: CustomState(name, optimizer)
+            for name, optimizer in optimizers.items()
+            if has_custom_state(optimizer) and self.engines.partitions(optimizer) is None
+        }
+
+    def _master_weights(self) -> dict[str, torch.Tensor]:
+        known = {id(parameter) for parameter in self.parameters.values()} | self.engines.weights.keys()
+        masters: dict[str, torch.Tensor] = {}
+        for name, optimizer in with_nested(self.optimizers).items():
+            # Skip the outermost optimizer, and any inner one that has the very same groups.
+            if _shares_state(optimizer, self.optimizers[_outermost(name)]):
+                continue
+            for index, parameter in enumerate(member for group in get_groups(optimizer) for member in group):
+                if id(parameter) not in known:
+                    known.add(id(parameter))
+                    masters[f"{name}/master-{index}"] = parameter
+        return masters
+
+
+def _shares_state(optimizer: Optimizer, other: Optimizer) -> bool:
+    """Whether one optimizer only wraps the other, so that both have the same state and groups."""
+    return optimizer.state is other.state and optimizer.param_groups is other.param_groups
+
+
+def _outermost(name: str) -> str:
+    return name.partition("/")[0]
