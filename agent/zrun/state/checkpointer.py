@@ -8,7 +8,6 @@ Three terms recur. A *fingerprint* holds the job's properties that a resume must
 among the ranks, and each call on it is a collective.
 """
 
-import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -18,18 +17,15 @@ from typing import Any
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
-from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
-from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.frozen_store import store_in
-from zrun.formats.checkpoint.manifest import CONTROL, folder_name, scan
-from zrun.state import first_node
+from zrun.state import first_node, housekeeping
 from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.components.replicas import Divergence, Replicas
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy, capture
-from zrun.state.disk import commit, fencing
+from zrun.state.disk import commit
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
@@ -141,6 +137,16 @@ class Checkpointer:
         self._claim: FencingToken | None = None
         self._warned: set[str] = set()
 
+    @property
+    def consensus(self) -> Consensus:
+        """The exchange among all ranks, for use on the training thread."""
+        return self._consensus
+
+    @property
+    def cores(self) -> int:
+        """This rank's share of the cores it may use."""
+        return cores_per_rank(self._consensus.world_size)
+
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
@@ -174,26 +180,26 @@ class Checkpointer:
         """
 
         def act() -> None:
-            if place := _move_later_aside(self.directory, self._job, step):
+            if place := housekeeping.move_later_aside(self.directory, self._job, step):
                 self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
 
         self._run_on_rank_zero(act)
         self._fresh = True  # the snapshots are newer than `step`, so the restore must ignore them
 
-    def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
-        """Return the JSON result of `act` on every rank, or raise CheckpointError there if it has failed."""
-        result = None
-        problem: dict[str, Any] | None = None
-        if self._rank == 0:
-            try:
-                result = act()
-            except (OSError, CheckpointError) as failure:
-                error = explain_error(failure, self.directory) if isinstance(failure, OSError) else failure
-                problem = {"message": f"{error} ({error.hint})" if error.hint else str(error), "code": error.code}
-        result, problem = self._consensus.broadcast_from_rank_zero([result, problem])
-        if problem is not None:
-            raise CheckpointError(**problem)
-        return result
+    def preview(self, resume: str) -> Progress | None:
+        """The progress that `restore` will return unless the tensors turn out to be damaged. Loads nothing.
+
+        None if there is nothing to resume from. Problems are left for `restore` to report.
+        """
+        if resume == "never":
+            return None
+        elsewhere = self._fresh or resume != "auto"
+        if not elsewhere:
+            snapshots = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered)
+            if (progress := snapshots.preview(self.directory)) is not None:
+                return progress
+        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
+        return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -215,7 +221,7 @@ class Checkpointer:
 
         gathered, self._gathered = self._gathered, {}
         snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero, gathered)
-        if resume == "auto" and not self._fresh:
+        if not self._starts_elsewhere:
             restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed}, self._allowed)
             if restored is not None:
                 self._warn_if_missing()
@@ -242,23 +248,6 @@ class Checkpointer:
             self._resumed_step = result.progress.step
         return replace(result, seconds=time.monotonic() - started)
 
-    def preview(self, resume: str) -> Progress | None:
-        """The progress that `restore` will return unless the tensors turn out to be damaged. Loads nothing.
-
-        None if there is nothing to resume from. Problems are left for `restore` to report.
-        """
-        if resume == "never":
-            return None
-        elsewhere = self._fresh or resume != "auto"
-        if not elsewhere:
-            progress = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered).preview(
-                self.directory
-            )
-            if progress is not None:
-                return progress
-        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
-        return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
-
     def _warn_if_missing(self) -> None:
         """Warn if the checkpoints have vanished.
 
@@ -274,26 +263,8 @@ class Checkpointer:
 
         def act() -> list[Any]:
             if self._starts_elsewhere:
-                foreign = fencing.find_foreign(self.directory, self._job)
-                if foreign:
-                    place = fencing.archive(self.directory, self._job, foreign)
-                    self._warn_on_rank_zero(f"another run's checkpoints were moved to {place}")
-
-            token = fencing.claim(self.directory, self._job, self.attempt, resumed_step)
-            if token.unguarded:
-                self._warn_on_rank_zero(
-                    f"{self.directory.parent} does not support conditional PUT: two runs that start here at once "
-                    "may not detect each other"
-                )
-            if token.late:
-                self._warn_on_rank_zero(
-                    f"disk full: {self.directory} has no space for a claim file; the first save will retry"
-                )
-
-            # The result is not needed yet. The call probes how a checkpoint can be committed on this storage.
-            with suppress(OSError):  # the first save then tries again
-                commit.commits_by_manifest(self.directory)
-            self._sweep(token.attempt)
+                housekeeping.archive_other_runs(self.directory, self._job, self._warn)
+            token = housekeeping.claim(self.directory, self._job, self.attempt, resumed_step, self._warn)
             return [token.attempt, token.device, token.by]
 
         attempt, device, by = self._run_on_rank_zero(act)
@@ -306,41 +277,29 @@ class Checkpointer:
         self._claim = previous._claim  # noqa: SLF001 - of this class
         previous.release_buffers()
 
-    def _sweep(self, attempt: int) -> None:
-        try:
-            swept = commit.sweep(self.directory, attempt, self._warn)
-        except OSError as error:  # the rename may fail on a full disk, and the leftovers are harmless
-            self._warn_on_rank_zero(f"unfinished saves of earlier attempts could not be removed: {error}")
-        else:
-            if swept:
-                self._warn_on_rank_zero(f"removed unfinished saves of earlier attempts: {', '.join(swept)}")
-
-    @property
-    def consensus(self) -> Consensus:
-        """The exchange among all ranks, for use on the training thread."""
-        return self._consensus
-
-    @property
-    def cores(self) -> int:
-        """This rank's share of the cores it may use."""
-        return cores_per_rank(self._consensus.world_size)
-
-    @property
-    def in_flight(self) -> int | None:
-        """The step of the save that was requested and not yet settled."""
-        return self._flight.step if self._flight is not None else None
-
-    @property
-    def staged_bytes(self) -> int:
-        """This rank's share of the save in flight."""
-        return self._flight.staged_bytes if self._flight is not None else 0
-
-    @property
-    def doing(self) -> str:
-        """A description of the current stage of the save in flight."""
-        return self._saver.doing
+    def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
+        """Return the JSON result of `act` on every rank, or raise CheckpointError there if it has failed."""
+        result = None
+        problem: dict[str, Any] | None = None
+        if self._rank == 0:
+            try:
+                result = act()
+            except (OSError, CheckpointError) as failure:
+                error = explain_error(failure, self.directory) if isinstance(failure, OSError) else failure
+                problem = {"message": f"{error} ({error.hint})" if error.hint else str(error), "code": error.code}
+        result, problem = self._consensus.broadcast_from_rank_zero([result, problem])
+        if problem is not None:
+            raise CheckpointError(**problem)
+        return result
 
     # Saving
+
+    def save(self, train_state: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:
+        """Save the state of the finished step and wait until it is durable. All ranks must call this."""
+        self.request(train_state, progress, fingerprint)
+        saved = self.settle()
+        assert saved is not None
+        return saved
 
     def capture(self, train_state: TrainState, progress: Progress) -> CapturedState:
         """List the state of the step just done, and find out which ranks hold equal shards. Collective.
@@ -401,16 +360,6 @@ class Checkpointer:
         if staged.live:  # there was no memory for a copy, so the write reads the script's own tensors
             self._wait_for_live(staged)
 
-    def start_writing(self) -> None:
-        """Stop holding back the save in flight."""
-        if not self._may_write.is_set():  # this runs in every step, and `set` takes a lock
-            self._may_write.set()
-
-    def release_buffers(self) -> None:
-        """Free the memory that saves copy the state into, unless one is still being written."""
-        if self.wait(0):
-            self._saver.release_buffers()
-
     def _fits(self, size: int) -> bool:
         """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
         limit = staging_limit() if size else 0  # before the exchange, while no rank has allocated yet
@@ -434,14 +383,8 @@ class Checkpointer:
         # The save's duration includes the time for which `request` blocked, but not the hold.
         started = time.monotonic() - flight.blocked_s
         try:
-            # The maximum over all ranks acts as an "or". The loss counts as finite if every rank that has a loss says
-            # so, and is unknown if no rank has one.
-            facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
-            # `back` is the Consensus that is reserved for this background thread.
-            any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
-            flight.is_blocking = bool(any_live)
-            identity = replace(identity, finite_loss=not any_non_finite if any_non_finite or any_finite else None)
-
+            finite_loss, flight.is_blocking = self._share_conditions(identity, staged)
+            identity = replace(identity, finite_loss=finite_loss)
             try:
                 path, size = self._saver.commit(staged, identity, claim)
             finally:
@@ -459,6 +402,45 @@ class Checkpointer:
         if flight.error is None or isinstance(flight.error, CheckpointError):
             self._on_end(flight)
 
+    def _share_conditions(self, identity: JobIdentity, staged: StagedState) -> tuple[bool | None, bool]:
+        """Return whether all ranks' losses are finite, or None if none has one, and whether any rank lacks a copy."""
+        facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
+        # `back` is the background thread's Consensus. The maximum over all ranks acts as an "or".
+        any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
+        has_loss = any_non_finite or any_finite
+        return (not any_non_finite if has_loss else None), bool(any_live)
+
+    def _prune(self) -> list[int]:
+        if self._rank != 0 or self._keep is None:
+            return []
+        try:
+            return commit.prune(self.directory, self._keep, self._keep_every, self._resumed_step, self._warn_once)
+        except OSError as error:
+            self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
+            return []
+
+    # The save in flight
+
+    @property
+    def in_flight(self) -> int | None:
+        """The step of the save that was requested and not yet settled."""
+        return self._flight.step if self._flight is not None else None
+
+    @property
+    def staged_bytes(self) -> int:
+        """This rank's share of the save in flight."""
+        return self._flight.staged_bytes if self._flight is not None else 0
+
+    @property
+    def doing(self) -> str:
+        """A description of the current stage of the save in flight."""
+        return self._saver.doing
+
+    def start_writing(self) -> None:
+        """Stop holding back the save in flight."""
+        if not self._may_write.is_set():  # this runs in every step, and `set` takes a lock
+            self._may_write.set()
+
     def wait(self, within_s: float | None = None) -> bool:
         """Wait up to `within_s`, or indefinitely if None, and return whether no save is being written."""
         if within_s != 0:
@@ -472,50 +454,15 @@ class Checkpointer:
         """
         self.wait()
         flight, self._flight = self._flight, None
-        if flight is not None and flight.error is not None:
+        if flight is None:
+            return None
+        if flight.error is not None:
             raise flight.error
-        if flight is not None and self.frozen is not None:
+        if self.frozen is not None:
             self.frozen.save_ended()
-        return flight.saved if flight is not None else None
+        return flight.saved
 
-    def save(self, train_state: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:
-        """Save the state of the finished step and wait until it is durable. All ranks must call this."""
-        self.request(train_state, progress, fingerprint)
-        saved = self.settle()
-        assert saved is not None
-        return saved
-
-    def _prune(self) -> list[int]:
-        if self._rank != 0 or self._keep is None:
-            return []
-        try:
-            return commit.prune(self.directory, self._keep, self._keep_every, self._resumed_step, self._warn_once)
-        except OSError as error:
-            self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
-            return []
-
-
-def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath | None:
-    """Move the job's checkpoints after `step` to a directory of their own, and return it if there were any.
-
-    In place, they would be pruned or overwritten, and a mistyped step would cost the run. Raises OSError, or
-    CheckpointError without moving anything if the job has no complete checkpoint of `step`.
-    """
-    drafts.commit_finished(directory, job)  # otherwise the restore would commit it, and resume from there
-    job_checkpoints = [
-        checkpoint
-        for checkpoint in scan(directory, tensors=False)
-        if checkpoint.manifest is None or checkpoint.manifest.job == job
-    ]
-    if not any(checkpoint.step == step and checkpoint.state == "complete" for checkpoint in job_checkpoints):
-        raise CheckpointError(
-            f"{directory} has no complete checkpoint of step {step}",
-            hint="choose another with `zrun resume --step`",
-            code=ErrorCode.CHECKPOINT_UNUSABLE,
-        )
-
-    later = [checkpoint.path for checkpoint in job_checkpoints if checkpoint.step > step]
-    target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
-    for path in later:
-        get_storage(directory).move(path, target / path.name)
-    return target if later else None
+    def release_buffers(self) -> None:
+        """Free the memory that saves copy the state into, unless one is still being written."""
+        if self.wait(0):
+            self._saver.release_buffers()
