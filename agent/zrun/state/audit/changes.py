@@ -7,7 +7,7 @@ The entry's *fingerprint* changes with the value. A *component* is one object th
 
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
@@ -20,6 +20,14 @@ from zrun.state.audit.scan import Entry, Scan, label_of
 from zrun.state.audit.scratch import is_scratch
 from zrun.state.audit.usage import usage_of
 from zrun.state.components.train_state import SAMPLER, TrainState
+
+
+class _Attribute(NamedTuple):
+    """One attribute of all instances of a class, such as `scale` in every layer. It is reported once."""
+
+    component: str
+    owner: type
+    name: str
 
 
 class Changes:
@@ -35,8 +43,7 @@ class Changes:
         self._structure = _structure(scan)
         self._buffers = _buffers(scan)
         self._lazy = {path for path, form in self._structure.items() if form is None}
-        self._reported: set[tuple[str, type, str]] = set()
-        """The component, the owner's class and the name of each attribute that has been reported."""
+        self._reported: set[_Attribute] = set()
         self._has_reported_structure = False
         self._has_reported_overflow = False
 
@@ -60,9 +67,21 @@ class Changes:
             message = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
             risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
 
+        for attribute, paths in self._unsaved_changes(scan, values, reshaped).items():
+            if attribute not in self._reported:
+                self._reported.add(attribute)
+                owner = attribute.owner.__name__
+                message = f"{format_list(paths, 4)} (in {owner}) changed during training but is not saved"
+                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
+        return risks
+
+    def _unsaved_changes(
+        self, scan: Scan, values: Mapping[str, Any] | None, reshaped: list[str]
+    ) -> dict[_Attribute, list[str]]:
+        """Return the paths at which each attribute has changed, and would not be restored."""
         saved_keys = cache(partial(_saved_keys, values or {}))
         explained = {*reshaped, *self._lazy}
-        groups: dict[tuple[str, type, str], list[str]] = {}
+        groups: dict[_Attribute, list[str]] = {}
         for path, entry in self._changed(scan):
             component, _, saved_as = entry.scope
             # An object that loads its state by reflection restores this attribute if its state has the key `saved_as`.
@@ -73,14 +92,8 @@ class Changes:
             outer_paths = (path[:end] for end, character in enumerate(path) if character in ".[")
             if explained.isdisjoint(outer_paths):
                 explained.add(path)
-                groups.setdefault((component, entry.owner, entry.attribute), []).append(path)
-
-        for key, paths in groups.items():
-            if key not in self._reported:
-                self._reported.add(key)
-                message = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
-                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, message))
-        return risks
+                groups.setdefault(_Attribute(component, entry.owner, entry.attribute), []).append(path)
+        return groups
 
     def _changed(self, scan: Scan) -> list[tuple[str, Entry]]:
         """Return the attributes that have changed, sorted so that an object precedes its attributes."""
@@ -105,12 +118,13 @@ class Changes:
 
         `dtypes` must be false between captures, where FSDP2 may expose its parameters in the compute dtype.
         """
-        before = self._structure
-        now = _structure(scan)
-        # The first element is a module's class or a parameter's shape.
-        compared = slice(None if dtypes else 1)
-        paths = (before.keys() | now.keys()) - self._lazy
-        changed = {path for path in paths if (before.get(path) or ())[compared] != (now.get(path) or ())[compared]}
+        structure = _structure(scan)
+        changed = set()
+        for path in (self._structure.keys() | structure.keys()) - self._lazy:
+            before = self._structure.get(path) or ()
+            now = structure.get(path) or ()
+            if before[:1] != now[:1] or (dtypes and before != now):  # a class or a shape, which a dtype may follow
+                changed.add(path)
         # A buffer counts only if it was removed, because a restore can add and resize buffers.
         return sorted(changed | (self._buffers - _buffers(scan)))
 

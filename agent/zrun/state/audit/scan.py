@@ -43,11 +43,11 @@ _identities: Final = WeakIdKeyDictionary()
 """A unique token for each live tensor. Unlike an id, a token is never reused for a later tensor."""
 
 
-class Heritage(NamedTuple):
-    """What an object inherits from the object that holds it."""
+class Scope(NamedTuple):
+    """Where a value belongs. The walk passes it down from holder to content, as `node.context`."""
 
     component: str
-    data: bool = False
+    in_loader: bool = False
     """Whether the object is a part of the loader. Its random generators are then seeded, and need no saving."""
     saved_as: str | None = None
     """Set inside an object that loads by reflection. The value counts as restored if the saved state has this key."""
@@ -58,7 +58,7 @@ class Entry(NamedTuple):
 
     fingerprint: Any
     """None for a value that is absent, derived, saved elsewhere or opaque."""
-    scope: Heritage
+    scope: Scope
     owner: type
     attribute: str
     tensor: bool = False
@@ -66,7 +66,7 @@ class Entry(NamedTuple):
 
 class _Root(NamedTuple):
     value: Any
-    scope: Heritage
+    scope: Scope
     restored: frozenset[str]
     """The attributes that it loads itself."""
 
@@ -74,15 +74,8 @@ class _Root(NamedTuple):
 class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
-    The constructor does all the work. It collects the roots, which are the modules, optimizers, further stateful
-    objects and parts of the loader, and walks from them. For `model.head.scale`:
-
-    1. `Walker.walk` yields the root `model.head`, which has no `holder`. The constructor sets its `context` to a
-       Heritage, which all that it holds inherits. `scope` and `context` are two names for that Heritage.
-    2. The walk calls the overrides `items` and `members`, to learn what to follow in a container and in an object. None
-       means nothing. `members` returns `scale`, unless a load method mentions it.
-    3. The walk yields `scale`, and `_add_attribute` fingerprints it, which may call the overrides `of_tensor` and
-       `of_object`. These return None for a value whose changes do not matter or cannot be seen.
+    The constructor does all the work. It collects the *roots*, which are the modules, optimizers, further stateful
+    objects and parts of the loader, and walks from them. Each `node` of the walk but a root has a `holder`.
 
     `captured` says that a save has just listed the state, so that its index of the modules can be reused.
     """
@@ -110,20 +103,14 @@ class Scan(Walker):
         modules = [module for model in self.models.values() for module in (model.modules | model.wrappers).values()]
         # A torch.Generator that is passed to Session is wrapped in an object that holds it as `generator`.
         generators = [getattr(owner, "generator", None) for owner in others.values()]
-        self._saved = set(map(id, [*modules, *others.values(), *generators]))
+        self._saved_ids = set(map(id, [*modules, *others.values(), *generators]))
 
         self._roots: dict[str, _Root] = {}
-        self._scope = Heritage("")
+        self._scope = Scope("")
         """The scope of the value that is being fingerprinted."""
         for component, model in self.models.items():
             self._add_model(component, model)
-        for component, owner in others.items():
-            scope = Heritage(component, data=any(owner is source for source in loader_parts.values()))
-            self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
-        for name, owner in loader_parts.items():
-            if id(owner) not in self._saved:
-                restored = _restored(owner) if name == "sampler" else frozenset()
-                self._roots[name] = _Root(owner, Heritage(name, data=True), restored)
+        self._add_other_roots(others, loader_parts)
 
         for node in self.walk((path, root.value) for path, root in self._roots.items()):
             if node.holder is None:
@@ -132,12 +119,12 @@ class Scan(Walker):
                 self._add_attribute(node, node.holder)
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
-        """Add a model's modules as roots, and entries for its hooks, untracked buffers and tensor subclasses.
+        """Add a model's modules as roots, and entries for their hooks.
 
         An *adapter* describes a wrapper or engine of a library. The attributes that such a library manages are skipped.
         """
         restored_by_module: dict[str, frozenset[str]] = {}
-        scope = Heritage(component)
+        scope = Scope(component)
         managed_prefixes = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
@@ -146,11 +133,7 @@ class Scan(Walker):
             restored_by_module[name] = restored_by_module.get(name.rpartition(".")[0], frozenset()) | _restored(module)
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
-            managed = (
-                [attribute for attribute in attributes if attribute.startswith(managed_prefixes)]
-                if managed_prefixes
-                else []
-            )
+            managed = [key for key in attributes if key.startswith(managed_prefixes)] if managed_prefixes else []
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
             self._roots[path] = _Root(module, scope, restored_by_module[name].union(managed))
 
@@ -159,18 +142,29 @@ class Scan(Walker):
             if "forward_hooks" not in declared_transient(module):
                 self.entries[f"{path}.forward_hooks"] = Entry(user_hooks, scope, type(module), "forward_hooks")
 
+        self._add_tensors(model, scope)
+        self.cost += _TENSOR_COST * len(model.modules)
+
+    def _add_tensors(self, model: ModuleIndex, scope: Scope) -> None:
+        """Add entries for the non-persistent buffers that zrun does not save, and for tensor subclasses."""
+        label = label_of(scope.component)
         for name, (buffers, attribute) in model.non_persistent.items():
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
-                self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
+                self.entries[f"{label}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
         for name, tensor in (model.parameters | model.buffers).items():
             # A tensor subclass is saved as its inner tensors. Its metadata is not saved, so a change must be noticed.
             if is_wrapper(tensor):
                 metadata = self.fingerprint(tensor.__tensor_flatten__()[1])
-                self.entries[f"{label_of(component)}.{name}.metadata"] = Entry(
-                    metadata, scope, type(tensor), "metadata"
-                )
+                self.entries[f"{label}.{name}.metadata"] = Entry(metadata, scope, type(tensor), "metadata")
 
-        self.cost += _TENSOR_COST * len(model.modules)
+    def _add_other_roots(self, others: Mapping[str, Any], loader_parts: Mapping[str, Any]) -> None:
+        for component, owner in others.items():
+            scope = Scope(component, in_loader=any(owner is source for source in loader_parts.values()))
+            self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
+        for name, owner in loader_parts.items():
+            if id(owner) not in self._saved_ids:
+                restored = _restored(owner) if name == "sampler" else frozenset()
+                self._roots[name] = _Root(owner, Scope(name, in_loader=True), restored)
 
     def _add_attribute(self, node: Found, holder: Found) -> None:
         # A load method that uses `setattr` or `__dict__` may restore attributes that it does not mention.
@@ -187,6 +181,8 @@ class Scan(Walker):
         is_inner_sampler = node.context.component == "sampler" and isinstance(node.value, Sampler)
         return _restored(node.value) if is_inner_sampler else frozenset()
 
+    # Overrides of Walker: what to follow in a container and in an object. None means nothing.
+
     def items(self, node: Found) -> list[tuple[Any, Any]] | None:
         return None if node.holder is None else super().items(node)
 
@@ -195,10 +191,11 @@ class Scan(Walker):
         is_root = node.holder is None
         if isinstance(owner, partial):
             return members_of(owner)
-        if not is_root and not (node.budget and id(owner) not in self._saved and _is_transparent(owner)):
+        is_entered = is_root or (node.budget and id(owner) not in self._saved_ids and _is_transparent(owner))
+        if not is_entered:
             return None
 
-        attributes = _attributes(owner, data=node.context.data)
+        attributes = _attributes(owner, in_loader=node.context.in_loader)
         names = sorted(attributes.keys() - self._restored_by(node))
         is_sampler = node.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
         # zrun itself saves the plain attributes of a sampler that has no state_dict().
@@ -216,10 +213,12 @@ class Scan(Walker):
         keeps_budget = node.holder is None or isinstance(node.value, (Dataset, partial))
         return node.budget if keeps_budget else node.budget // 4
 
+    # Overrides of Walker: fingerprints. None is for a value whose changes do not matter or cannot be seen.
+
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         if _is_transparent(value) and not isinstance(value, partial):
             return type(value)  # its attributes get entries of their own
-        is_unsaved_generator = is_generator(value) and not self._scope.data and id(value) not in self._saved
+        is_unsaved_generator = is_generator(value) and not self._scope.in_loader and id(value) not in self._saved_ids
         if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
             return super().of_object(value, budget, nesting)
         return None
@@ -228,7 +227,7 @@ class Scan(Walker):
         self.cost += _TENSOR_COST
         if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
             return None  # a view of a gathered parameter that has been freed
-        if tensor.grad_fn is not None or (not self._scope.data and _storage(tensor) in self._saved_storages):
+        if tensor.grad_fn is not None or (not self._scope.in_loader and _storage(tensor) in self._saved_storages):
             return None  # computed anew by each step, or a view of a tensor that is saved
         if is_dense(tensor) and tensor.is_cpu:
             # A sample misses a sparse update of a large tensor; the version counter sees it.
@@ -264,7 +263,7 @@ def _restored(owner: Any) -> frozenset[str]:
     return restored
 
 
-def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
+def _attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
     """The attributes that may be training state. Libraries manage their own private attributes and dicts."""
     usage = usage_of(type(owner))
     attributes: dict[str, Any] = {}
@@ -275,7 +274,7 @@ def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
     names = attributes.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
     if isinstance(owner, Optimizer):
         names -= _OPTIMIZER_INTERNALS
-    elif data:
+    elif in_loader:
         names -= usage.read_caches
     else:
         names -= usage.outputs

@@ -44,8 +44,8 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
     called_by_class = {
         name for overrides in methods.values() for node in ast.walk(overrides[-1]) if (name := _called_method(node))
     }
-    # Start from the entry points. The other methods are followed from their callers.
-    for name in methods.keys() - (called_by_class - _CALLED_FROM_OUTSIDE):
+    entry_points = methods.keys() - (called_by_class - _CALLED_FROM_OUTSIDE)
+    for name in entry_points:  # the other methods are followed from their callers
         for method in methods[name]:
             flow.method(method, frozenset())
     return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place)

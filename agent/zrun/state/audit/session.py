@@ -21,19 +21,17 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final
 
-from torch.utils.data import IterableDataset
-
 from zrun.core.errors import CheckpointError
 from zrun.core.host.storage_thread import StorageThread
-from zrun.formats.step_records import Part, StepComparison, StepRecord
+from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.models.byte_view import dense, dtype_name
 from zrun.restart.verify.loop_measures import measure_grad_scaler
-from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STATE_TOLERANCE, RepeatedSteps
-from zrun.restart.verify.results import FoundRisk, Result, Risk, stream_differs
+from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
 from zrun.state.audit.inputs import Inputs
+from zrun.state.audit.session_steps import SessionSteps
 from zrun.state.audit.unregistered import Unregistered
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.loader import Loader
@@ -51,36 +49,6 @@ _MEASURE_EVERY_S: Final = 1.0
 _COMPARE_RANKS_EVERY: Final = 256
 _TRIAL_CAPTURES: Final = (1, 8, 64)
 """With gradient accumulation, optimizers create their state only after several steps."""
-_RISKS: Final = {
-    "batch": (Risk.BATCH_DIFFERS, "the batch"),
-    "input": (Risk.BATCH_DIFFERS, "the batch passed to the model"),
-    "loss": (Risk.LOSS_DIFFERS, "the reported loss"),
-    "rates": (Risk.LEARNING_RATE_DIFFERS, "the learning rate"),
-}
-"""For each value that is recorded in a step: the risk if a repeated step has another, and the words for the value."""
-
-
-class _SessionSteps(RepeatedSteps):
-    """Words a difference for a Session's script."""
-
-    stream: object = None
-    """The iterable dataset that the batches come from, if any."""
-
-    def judge(self, comparison: StepComparison) -> Result | None:
-        if not comparison.changes or comparison.causes[0] is Part.SCALER:
-            return super().judge(comparison)
-        if comparison.changes[0].name == "batch" and self.stream is not None:
-            return stream_differs(self.stream, f"in step {comparison.step}")
-        risk, subject = _RISKS[comparison.changes[0].name]
-        return FoundRisk(risk, f"{subject} in step {comparison.step} differs from the previous attempt")
-
-
-class NoAudit:
-    """Stands in for Audit if nothing is ever saved."""
-
-    def close(self, *_: object, **__: object) -> None: ...
-
-    step_begun = reported = step_done = close
 
 
 class Audit:
@@ -111,34 +79,28 @@ class Audit:
 
         self._recorder = StepRecorder(context, StorageThread())
         self._recorder.listener = self._compare
-        earlier_records = self._repeat_guard.wrap(self._recorder.read)(context.attempt - 1, step) or {}
-        # After a change of the global batch, the steps cannot be compared.
-        if verifier_of(context).has_other_steps:
-            earlier_records = {}
-        for record in earlier_records.values():
-            # Compare the loss scaler in the first step only. Later, mere rounding may have caused an overflow.
-            if record.step > step + 1:
-                record.parts.pop(Part.SCALER, None)
-
-        self._repeats = _SessionSteps(context, step, earlier_records)
-        loss_tolerance = DEVICE_TOLERANCE if self._on_device else HOST_TOLERANCE
-        self._repeats.tolerances = {
-            Part.SAMPLES: HOST_TOLERANCE,
-            Part.RATES: HOST_TOLERANCE,
-            Part.LOSSES: loss_tolerance,
-        }
-        self._repeats.tolerances[Part.SCALER] = STATE_TOLERANCE
+        self._repeats = SessionSteps(
+            context, step, self._earlier_records(), train_state.loader, on_device=self._on_device
+        )
         self._reported_step = step
 
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record_input, self._repeat_guard)
         # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
-        dataset = getattr(train_state.loader, "dataset", None)
-        is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
-        self._repeats.stream = dataset if is_stream else None
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
         train_state.on_capture = self._state_guard.wrap(self._scan)
+
+    def _earlier_records(self) -> dict[int, StepRecord]:
+        """Return what the previous attempt has measured in the steps that this one repeats."""
+        records = self._repeat_guard.wrap(self._recorder.read)(self._context.attempt - 1, self._resumed_step) or {}
+        if verifier_of(self._context).has_other_steps:
+            return {}  # the global batch has changed
+        for record in records.values():
+            # Compare the loss scaler in the first step only. Later, mere rounding may have caused an overflow.
+            if record.step > self._resumed_step + 1:
+                record.parts.pop(Part.SCALER, None)
+        return records
 
     def step_begun(self, step: int, batch: Any) -> None:
         """Measure the `batch` that the script is about to receive, and report pending risks."""
@@ -163,11 +125,9 @@ class Audit:
 
     def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record the loss that the script has reported for `step`, which may be an earlier one."""
-        if (
-            step > self._reported_step
-            and step in self._measured_steps
-            and isinstance(loss := metrics.get("loss"), float)
-        ):
+        if step <= self._reported_step or step not in self._measured_steps:
+            return
+        if isinstance(loss := metrics.get("loss"), float):
             self._reported_step = step  # only the first of a step's reports is recorded
             with self._repeat_guard:
                 self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
@@ -245,11 +205,10 @@ class Audit:
     def _compare_ranks(self) -> None:
         """Report, once, if the ranks' streams or samplers do not yield the same sequence. Collective."""
         loader = self._train_state.loader
-        if (
-            self._consensus is None
-            or not isinstance(loader, Loader)
-            or len(set(self._consensus.numbers(loader.digest))) == 1
-        ):
+        if self._consensus is None or not isinstance(loader, Loader):
+            return
+        digests_of_ranks = set(self._consensus.numbers(loader.digest))
+        if len(digests_of_ranks) == 1:
             return
 
         self._consensus = None  # ends the comparisons, on all ranks alike
@@ -258,3 +217,11 @@ class Audit:
             f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
         )
         FoundRisk(Risk.RANKS_DIFFER, message).report(self._context)
+
+
+class NoAudit:
+    """Stands in for Audit if nothing is ever saved."""
+
+    def close(self, *_: object, **__: object) -> None: ...
+
+    step_begun = reported = step_done = close

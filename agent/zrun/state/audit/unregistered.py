@@ -118,7 +118,7 @@ def _subclasses(kind: type[object]) -> Iterator[Any]:
 def _scheduler_step(
     observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    # step(epoch) computes the rate from its argument, so it needs no saved state.
+    # step(epoch) computes the rate from its argument, so it needs no saved state. ReduceLROnPlateau's is a metric.
     stateless = any(value is not None for value in (*args, *kwargs.values()))
     if not stateless or isinstance(scheduler, ReduceLROnPlateau):
         observe(scheduler)
