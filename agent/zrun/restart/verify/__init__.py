@@ -1,7 +1,7 @@
 """Records a training's weights, rates and batches, and compares a resumed attempt with that record.
 
-Other packages use `verification.Verifier`, which decides when to record and to compare. Each of its checks knows one
-kind of record, and returns `results.Result`s:
+Other packages use `verification.Verifier`, which decides when to run `save_recorder`, `checkpoint_check`,
+`restored_state` and `step_checks`. Those build on one module for each kind of record:
 
     weights             a digest from each save (stored by `references`), or from zrun's own restore
     optimizer_state     a sample from the same moments

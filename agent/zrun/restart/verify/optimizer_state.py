@@ -87,13 +87,17 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
         optimizers = [*stepped, *live_objects.optimizers()]
         live = take(optimizers, None)
 
-    uncertain_risks = set() if has_final_rates and is_own else {Risk.LEARNING_RATE_DIFFERS}
-    # Against another rank's sample, the one certain fault is that this rank has parameters but no state at all.
-    if not is_own and (live["state"] or _has_only_empty_shards(stepped)):
-        uncertain_risks.add(Risk.OPTIMIZER_DIFFERS)
+    if not live["rates"]:
+        return []  # no optimizer was found
+
+    is_certain = {
+        Risk.LEARNING_RATE_DIFFERS: is_own and has_final_rates,
+        # Against another rank's sample, the one certain fault is that this rank has parameters but no state at all.
+        Risk.OPTIMIZER_DIFFERS: is_own or (not live["state"] and not _has_only_empty_shards(stepped)),
+    }
     differences = _differences(recorded, live)
-    certain_differences = {risk: what for risk, what in differences.items() if risk not in uncertain_risks}
-    if not live["rates"] or (differences and not certain_differences):
+    certain_differences = {risk: what for risk, what in differences.items() if is_certain[risk]}
+    if differences and not certain_differences:
         return []
     return _results(certain_differences, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
 
@@ -111,14 +115,20 @@ def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks
     later point, the script's loop may have changed the optimizers on purpose.
     """
     differences = _differences(recorded, take(optimizers, None))
-    if _is_blank(recorded) or (Risk.OPTIMIZER_DIFFERS in differences and not after_hooks):
+    if _is_blank(recorded):
         return []
-    return _results(differences if after_hooks else {}, optimizers, "Set up the optimizer only at step 0.")
+    if after_hooks:
+        return _results(differences, optimizers, "Set up the optimizer only at step 0.")
+    return [] if Risk.OPTIMIZER_DIFFERS in differences else _agreement(optimizers)
 
 
 def _results(differences: dict[Risk, str], optimizers: list[Any], hint: str) -> list[Result]:
     if differences:
         return [FoundRisk(risk, f"after the resume, {what}", hint) for risk, what in differences.items()]
+    return _agreement(optimizers)
+
+
+def _agreement(optimizers: list[Any]) -> list[Result]:
     return [Agreed.OPTIMIZER] if _can_read_moments(optimizers) else []
 
 
