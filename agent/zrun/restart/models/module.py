@@ -75,7 +75,8 @@ class ModuleIndex:
         """Return the shape and dtype of a whole parameter as it is saved, even if an engine has partitioned it."""
         pending_dtype = self.pending_dtypes.get(id(parameter))
         # Any segment has the whole parameter's shape, so the first one is enough.
-        for tensor, segment in self.segments.get(id(parameter), ()):
+        if segments := self.segments.get(id(parameter)):
+            tensor, segment = segments[0]
             return tuple(segment.shape), pending_dtype or tensor.dtype
         return tuple(parameter.shape), pending_dtype or parameter.dtype
 
@@ -104,7 +105,7 @@ class ModuleIndex:
 
 def index_module(model: nn.Module) -> ModuleIndex:
     index = ModuleIndex()
-    _take_module(index, first_names={}, name="", module=model, ddp=None)
+    _add_module(index, first_names={}, name="", module=model, ddp=None)
     return index
 
 
@@ -112,18 +113,18 @@ class _EnclosingDdp:
     """The DDP that encloses a module. `name` is its name in the whole model."""
 
     def __init__(self, ddp: DistributedDataParallel, name: str) -> None:
-        self.ddp = ddp
+        self.wrapper = ddp
         self._prefix = f"{name}."
         # Ranks of other groups may hold another tensor of the same name, and a hook may let the parameters diverge.
         has_all_ranks = dist.get_world_size(ddp.process_group) == dist.get_world_size()
-        self._keeps_equal = has_all_ranks and averages_gradients(ddp)
+        self._is_synchronizing = has_all_ranks and averages_gradients(ddp)
 
-    def keeps(self, name: str) -> bool:
+    def keeps_equal(self, name: str) -> bool:
         """Return whether DDP keeps the tensor of this name equal on all ranks."""
-        return self._keeps_equal and name.removeprefix(self._prefix) not in self.ddp.parameters_to_ignore
+        return self._is_synchronizing and name.removeprefix(self._prefix) not in self.wrapper.parameters_to_ignore
 
 
-def _take_module(
+def _add_module(
     index: ModuleIndex, first_names: dict[int, str], name: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     """Add a module and those below it. `first_names` has the first name of each tensor by its id."""
@@ -131,29 +132,31 @@ def _take_module(
     if (wrapper := index.modules.get(name)) is not None:
         index.wrappers[f"{name}<{type(wrapper).__name__}>"] = wrapper
     index.modules[name] = module
+
     adapter = adapter_of(module)
     if adapter is not None:
         # Nested engines may share a name, so later ones get a number.
-        index.adapters[f"{name}<{len(index.adapters)}>" if name in index.adapters else name] = adapter
+        unique_name = f"{name}<{len(index.adapters)}>" if name in index.adapters else name
+        index.adapters[unique_name] = adapter
         for owner, attribute, parameter in adapter.parameters():
             index.replaced.setdefault(id(owner), {})[attribute] = parameter
 
-    _take_parameters(index, first_names, name, module, ddp)
-    _take_buffers(index, first_names, name, module, ddp)
+    _add_parameters(index, first_names, name, module, ddp)
+    _add_buffers(index, first_names, name, module, ddp)
     if type(module).get_extra_state is not nn.Module.get_extra_state:
         index.extra[name] = module
 
     if isinstance(module, DistributedDataParallel):
         index.ddp[name] = module
-        _take_module(index, first_names, name, module.module, _EnclosingDdp(module, name))
+        _add_module(index, first_names, name, module.module, _EnclosingDdp(module, name))
         return
     prefix = f"{name}." if name else ""
     for child_name, child in module.named_children():
         wrapper_only = child_name in _WRAPPED or (adapter is not None and child_name == adapter.wrapped)
-        _take_module(index, first_names, name if wrapper_only else prefix + child_name, child, ddp)
+        _add_module(index, first_names, name if wrapper_only else prefix + child_name, child, ddp)
 
 
-def _take_parameters(
+def _add_parameters(
     index: ModuleIndex, first_names: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     parameters: Iterable[tuple[str, nn.Parameter | None]]
@@ -171,11 +174,11 @@ def _take_parameters(
             continue
         first_names[id(parameter)] = name
         index.parameters[name] = parameter
-        if ddp is not None and ddp.keeps(name):
+        if ddp is not None and ddp.keeps_equal(name):
             index.synced.add(name)
 
 
-def _take_buffers(
+def _add_buffers(
     index: ModuleIndex, first_names: dict[int, str], prefix: str, module: nn.Module, ddp: _EnclosingDdp | None
 ) -> None:
     for attribute, buffer in module._buffers.items():  # noqa: SLF001 - the only way to see which ones persist
@@ -191,5 +194,5 @@ def _take_buffers(
             continue
         first_names[id(buffer)] = name
         index.buffers[name] = buffer
-        if ddp is not None and ddp.ddp.broadcast_buffers and ddp.keeps(name):
+        if ddp is not None and ddp.wrapper.broadcast_buffers and ddp.keeps_equal(name):
             index.broadcast.add(name)

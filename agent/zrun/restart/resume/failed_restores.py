@@ -51,21 +51,25 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
         return None
     script_errors = [entry for entry in entries if entry["event"] == _RAISED and not entry["follows_restore"]]
     if any(entry["step"] == step for entry in script_errors):
-        return None
+        return None  # the script has raised after this step without any restore too
 
-    previous = [entry for entry in entries if entry["attempt"] == attempt - 1]
-    for entry in previous:
+    previous_attempt = [entry for entry in entries if entry["attempt"] == attempt - 1]
+    for entry in previous_attempt:
         if entry["event"] == _RAISED and entry["step"] == step:
             is_known = any(earlier["error"] == entry["error"] for earlier in script_errors)
             return None if is_known else str(entry["error"])
 
-    # These faults leave no exception. They count only if the attempt before the restore had not ended in the same way.
-    if fault not in _WITHOUT_EXCEPTION or any(entry["event"] == "stepped" for entry in previous):
-        return None
-    for entry in previous:
-        if entry["event"] == _RESTORED and entry["step"] == step and _fault_in(entry["cause"]) != fault:
-            return cause
+    if fault in _WITHOUT_EXCEPTION and _began_with_restore(fault, step, previous_attempt):
+        return cause
     return None
+
+
+def _began_with_restore(fault: str, step: int, previous_attempt: list[Entry]) -> bool:
+    """Whether that attempt restored `step` and took no step, while the one before it had not ended with `fault`."""
+    if any(entry["event"] == "stepped" for entry in previous_attempt):
+        return False
+    restores = (entry for entry in previous_attempt if entry["event"] == _RESTORED and entry["step"] == step)
+    return any(_fault_in(restore["cause"]) != fault for restore in restores)
 
 
 def _fault_in(cause: str) -> str:

@@ -38,9 +38,9 @@ class ModelChanges:
         self._training_mode = training_mode
         index = index_module(model)
         self._buffers = NonPersistentBuffers(index)
-        self._initial = _flags(index)
-        self._replicated = bool(index.ddp) and dist.get_world_size() > 1
-        self._unsynced: set[str] = set()
+        self._initial_flags = _flags(index)
+        self._has_ddp_replicas = bool(index.ddp) and dist.get_world_size() > 1
+        self._unfrozen_names: set[str] = set()
 
     def capture(self) -> dict[str, Any]:
         """Return this rank's changes, which are empty for most models."""
@@ -51,13 +51,15 @@ class ModelChanges:
         changes: dict[str, Any] = {"buffers": self._buffers.changed(index)}
         tracked_flags = FLAGS if self._training_mode else ("requires_grad",)
         for key in tracked_flags:
-            changes[key] = {name: flag for name, flag in flags[key].items() if flag != self._initial[key].get(name)}
-        if self._replicated:
-            self._unsynced |= {name for name, flag in changes["requires_grad"].items() if flag}
+            changes[key] = {
+                name: flag for name, flag in flags[key].items() if flag != self._initial_flags[key].get(name)
+            }
+        if self._has_ddp_replicas:
+            self._unfrozen_names |= {name for name, flag in changes["requires_grad"].items() if flag}
         changes["parameters"] = {
             name: (parameter.detach(), [optimizer.state.get(parameter) for optimizer in self._optimizers])
             for name, parameter in index.parameters.items()
-            if name in self._unsynced
+            if name in self._unfrozen_names
         }
         return {key: value for key, value in changes.items() if value}
 
@@ -70,14 +72,19 @@ class ModelChanges:
                 index.parameters[name].requires_grad = flag
         self._buffers.load(index, changes.get("buffers", {}))
         for name, (value, states) in changes.get("parameters", {}).items():
-            self._unsynced.add(name)
+            self._unfrozen_names.add(name)
             parameter = index.parameters[name]
             parameter.detach().copy_(value)
             for optimizer, state in zip(self._optimizers, states, strict=True):
-                for key, saved in (state or {}).items():
-                    live = optimizer.state[parameter]
-                    device = getattr(live.get(key), "device", parameter.device)
-                    live[key] = saved.to(device) if torch.is_tensor(saved) else saved
+                if state:
+                    _restore_optimizer_state(optimizer.state[parameter], state, parameter.device)
+
+
+def _restore_optimizer_state(live: dict[str, Any], saved: Mapping[str, Any], default_device: torch.device) -> None:
+    """Each tensor goes to the device of the one that it replaces."""
+    for key, value in saved.items():
+        device = getattr(live.get(key), "device", default_device)
+        live[key] = value.to(device) if torch.is_tensor(value) else value
 
 
 def _flags(model: ModuleIndex) -> dict[str, dict[str, bool]]:

@@ -63,27 +63,31 @@ class _Runs:
 
     def log(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
         """MLflow rejects a new value for a parameter, such as a resume path. Store it as a tag instead."""
-        if self._old_params:
-            with self._guard:
-                call = inspect.signature(original).bind(client, *args, **kwargs)
-                arguments = call.arguments
-                run_id = call.arguments["run_id"]
+        if not self._old_params:
+            return original(client, *args, **kwargs)
 
-                if "params" in arguments:
-                    arguments["params"] = [
-                        parameter
-                        for parameter in arguments["params"]
-                        if not self._tag_change(client, run_id, parameter.key, parameter.value)
-                    ]
-                elif "key" in arguments and self._tag_change(client, run_id, arguments["key"], arguments["value"]):
-                    if arguments.get("synchronous") is not False:
-                        return arguments["value"]
-                    arguments["value"] = self._old_params[run_id][arguments["key"]]  # the caller expects a future
-                args = call.args[1:]
-                kwargs = call.kwargs
+        with self._guard:
+            call = inspect.signature(original).bind(client, *args, **kwargs)
+            arguments = call.arguments
+            run_id = arguments["run_id"]
+
+            if "params" in arguments:  # log_batch
+                arguments["params"] = [
+                    parameter
+                    for parameter in arguments["params"]
+                    if not self._tag_if_changed(client, run_id, parameter.key, parameter.value)
+                ]
+            elif "key" in arguments and self._tag_if_changed(client, run_id, arguments["key"], arguments["value"]):
+                expects_future = arguments.get("synchronous") is False
+                if not expects_future:
+                    return arguments["value"]  # as log_param does
+                # Only MLflow can make that future, so have it log the old value again.
+                arguments["value"] = self._old_params[run_id][arguments["key"]]
+            args = call.args[1:]
+            kwargs = call.kwargs
         return original(client, *args, **kwargs)
 
-    def _tag_change(self, client: Any, run_id: str, key: str, value: object) -> bool:
+    def _tag_if_changed(self, client: Any, run_id: str, key: str, value: object) -> bool:
         """Return whether the value differs from an earlier attempt's, and if so record it."""
         if self._old_params.get(run_id, {}).get(key) in (None, str(value)):
             return False

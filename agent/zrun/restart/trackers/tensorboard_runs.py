@@ -12,6 +12,7 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder
 from zrun.restart.trackers.run_ids import RunIds, trackers_dir
+from zrun.watch.guard import Guard
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -29,38 +30,49 @@ def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
     observers = Observers(patches, rank)
-    run_ids = RunIds("tensorboard", rank.rank)  # remembers each writer's directory from one attempt to the next
     purger = _Purger(patches.module, rank)
-    directories: dict[str, str] = {}  # requested -> used, because Trainer opens its directory several times
+    patches.around("SummaryWriter.__init__", _Writers(rank, observers.guard, purger).create)
+    observers.observe("FileWriter.add_summary", before=purger.before_summary)
 
-    def create(original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Create a SummaryWriter. In place of a newly generated directory, it gets that of the earlier attempt."""
+
+class _Writers:
+    """Gives each SummaryWriter the earlier attempt's directory, in place of a newly generated one."""
+
+    def __init__(self, rank: RankContext, guard: Guard, purger: "_Purger") -> None:
+        self._rank = rank
+        self._guard = guard
+        self._purger = purger
+        self._run_ids = RunIds("tensorboard", rank.rank)
+        """Remembers the directories from one attempt to the next, by their names without the generated part."""
+        self._used_by_requested: dict[str, str] = {}
+        """The directories of this attempt, because Trainer opens its directory several times."""
+
+    def create(self, original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
         key = previous = None
-        with observers.guard:
+        with self._guard:
             call = inspect.signature(original).bind(writer, *args, **kwargs)
             arguments = call.arguments
             requested = str(arguments.get("log_dir") or "")
-            if not rank.child and (not requested or _GENERATED.search(requested)):
+            is_generated = not requested or _GENERATED.search(requested)
+            if is_generated and not self._rank.child:
                 key = _GENERATED.sub("*", requested) or f"default:{arguments.get('comment', '')}"
-                previous = directories.get(requested) or run_ids.previous(key)
+                previous = self._used_by_requested.get(requested) or self._run_ids.previous(key)
                 arguments["log_dir"] = previous or arguments.get("log_dir")
+
             arguments.setdefault("flush_secs", _FLUSH_S)
-            # A script that passes `purge_step` hides its lost steps itself.
-            purger.enabled &= arguments.get("purge_step") is None
+            if arguments.get("purge_step") is not None:  # the script hides its lost steps itself
+                self._purger.enabled = False
             args = call.args[1:]
             kwargs = call.kwargs
 
         original(writer, *args, **kwargs)
         if key:
-            with observers.guard:
-                run_ids.record(key, str(writer.log_dir), previous)
+            with self._guard:
+                self._run_ids.record(key, str(writer.log_dir), previous)
                 if requested:
-                    directories[requested] = str(writer.log_dir)
+                    self._used_by_requested[requested] = str(writer.log_dir)
                 if requested and "://" not in requested:  # the caller may write other files there
                     Path(requested).mkdir(parents=True, exist_ok=True)
-
-    patches.around("SummaryWriter.__init__", create)
-    observers.observe("FileWriter.add_summary", before=purger.before_summary)
 
 
 class _Purger:
@@ -79,7 +91,7 @@ class _Purger:
         self.enabled = True
         self._module = module
         self._rank = rank
-        self._leads: dict[str, int] = {}
+        self._largest_leads: dict[str, int] = {}
 
     def before_summary(self, writer: Any, _summary: Any, global_step: Any = None, *_: Any, **__: Any) -> None:
         rank = self._rank
@@ -94,15 +106,19 @@ class _Purger:
         # records _OTHER_UNIT, which rules out a marker in this directory.
         knows_step = training_of(rank).has_restored and rank.rank == 0
         lead = max(-1, min(int(global_step) - current_step, _OTHER_UNIT)) if knows_step else _OTHER_UNIT
-        if directory in self._leads and lead <= self._leads[directory]:
-            return
+        if directory not in self._largest_leads or lead > self._largest_leads[directory]:
+            self._on_largest_lead(writer, directory, lead)
 
-        # Each lead is stored as the suffix of an empty file.
+    def _on_largest_lead(self, writer: Any, directory: str, lead: int) -> None:
+        """Store the lead as the suffix of an empty file. Before this attempt's first point, write the marker."""
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
         earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
-        if directory not in self._leads and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:
-            self._purge(writer, max(1, int(env.get(env.RESUME_STEP)) + max(earlier_leads) + 1))
-        self._leads[directory] = lead
+        is_first_point = directory not in self._largest_leads
+        if is_first_point and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:
+            last_valid_point = int(env.get(env.RESUME_STEP)) + max(earlier_leads)
+            self._purge(writer, first_step=max(1, last_valid_point + 1))
+
+        self._largest_leads[directory] = lead
         make_folder(trackers_dir())
         (trackers_dir() / f"{name}.{lead}").touch(0o600)
 
