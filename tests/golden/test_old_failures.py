@@ -20,7 +20,7 @@ from zrun.formats.step_records import Part, compare
 from zrun.restart.resume import failed_loads
 from zrun.restart.script_saves.earlier_output.own_folders import OwnFolders
 from zrun.restart.script_saves.file_events import FileEvent, Operation
-from zrun.restart.script_saves.uncounted_saves import UncountedSaves
+from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.state.resume import state_sequence
 
@@ -121,7 +121,7 @@ def test_a_state_that_gave_way_counts_again_once_the_scripts_option_is_given_up(
 @pytest.mark.parametrize(("file", "may_have_resumed"), [("progress.json", True), ("expected.json", False)])
 def test_a_file_of_an_uncounted_training_is_recognized(ledger, file, may_have_resumed):
     before_training = MagicMock(step=0, **{"protection.has_early_passes": False})
-    with patch("zrun.restart.script_saves.uncounted_saves.training_of", return_value=before_training):
+    with patch("zrun.restart.script_saves.recording.uncounted_saves.training_of", return_value=before_training):
         saves = UncountedSaves(MagicMock(), ledger, ledger.earlier())
     saves.on_event(FileEvent(Operation.READ, file))
     assert saves.were_read == may_have_resumed

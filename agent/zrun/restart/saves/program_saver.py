@@ -66,7 +66,7 @@ class ProgramSaver(Saver):
         self._consensus: consensus.Consensus
         """The exchanges among the ranks, which `open` sets up."""
 
-        self._step = 0
+        self._program_step = 0
         """The program's number of the completed step."""
         self._regular_path_of_step: str | Path | None = None
         """Where the program has saved that step by its own schedule, if it has."""
@@ -74,7 +74,7 @@ class ProgramSaver(Saver):
         """The path of the newest save."""
         self._unannounced_step = 0
         """The step of the newest save, until that is on disk and the agent has been told. Otherwise 0."""
-        self._regular: tuple[str, int] | None = None
+        self._superseding_save: tuple[str, int] | None = None
         """The path and the step of the program's newest regular save, until it has replaced the extra one."""
         self._has_explained_timer = False
         """The user has been told about timed saves."""
@@ -120,12 +120,12 @@ class ProgramSaver(Saver):
         """Let the program save its `step` if that is due. Call it before the safe point. Its errors are its own."""
         self.guard.wrap(self._announce)()
         self.guard.wrap(self._delete_superseded_extras)()
-        self._step = step
+        self._program_step = step
         self._regular_path_of_step = save_if_due(self._adapter, step)
         if self._regular_path_of_step:
             with self.guard:
                 self._note_save(self._regular_path_of_step)
-                self._regular = (str(self._regular_path_of_step), step)
+                self._superseding_save = (str(self._regular_path_of_step), step)
 
     def save_requested(self) -> None:
         if self._rank.rank == 0:
@@ -147,20 +147,28 @@ class ProgramSaver(Saver):
         self.timer.saved()
         has_regular_save = self._consensus.on_any_rank(self._regular_path_of_step)
         if not is_requested:
-            if has_regular_save or self.on_any_rank(rank.rank == 0 and not self._has_room()):
+            if has_regular_save:
+                return SaveStatus.NOT_SAVED
+            lacks_room = rank.rank == 0 and not self._has_room()
+            if self.on_any_rank(lacks_room):
                 return SaveStatus.NOT_SAVED
             if is_timed and rank.rank == 0 and not self._has_explained_timer:
                 self._has_explained_timer = True
                 rank.say("asking the program for a timed save; checkpoint.every sets how often")
 
         outcome = self._await_regular() if has_regular_save else self._save_extra()
+        return self._conclude(outcome, job_step)
+
+    def _conclude(self, outcome: ExtraSaveOutcome, job_step: int) -> SaveStatus:
+        """Report the save as complete if it has succeeded on every rank, and otherwise as failed. Collective."""
+        rank = self._rank
         problems = self._consensus.problems(outcome.problem or None)
         if not problems:
             self._note_save(outcome.path)
             self._delete_superseded_extras()
             return SaveStatus.SAVED
 
-        self._regular = None  # it may be the one that has failed
+        self._superseding_save = None  # it may be the one that has failed
         if rank.rank == 0:
             error = next(iter(problems.values()))
             rank.note(RankEventKind.SAVE_FAILED, step=job_step, error=error, path=outcome.path, disk_full=False)
@@ -171,24 +179,24 @@ class ProgramSaver(Saver):
 
     def _save_extra(self) -> ExtraSaveOutcome:
         began_at = time.monotonic()
-        outcome = save_extra(self._adapter, self._step, self.on_any_rank)
+        outcome = save_extra(self._adapter, self._program_step, self.on_any_rank)
         self._write_s = time.monotonic() - began_at
         return outcome
 
     def _await_regular(self) -> ExtraSaveOutcome:
         """Wait for the save that the program has made of this step anyway, which then serves the request."""
-        # This call closes the user's open request, if any, so that no later extra save is taken for the user's.
-        self._extras.serves_user()
-        lacks_path = self._rank.rank == 0 and not self._regular_path_of_step
-        return ExtraSaveOutcome(
-            str(self._regular_path_of_step or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else "")
-        )
+        self._extras.user_requests.close()  # so that no later extra save is taken for the user's
+        path = self._regular_path_of_step
+        problem = problem_of(self._adapter.wait)
+        if not problem and not path and self._rank.rank == 0:
+            problem = NOT_SAVED
+        return ExtraSaveOutcome(str(path or ""), problem)
 
     def _delete_superseded_extras(self) -> None:
         """Delete the extra saves that the newest regular save makes needless, once that is on disk."""
-        if self._regular is not None and not self._adapter.is_writing():
-            path, step = self._regular
-            self._regular = None
+        if self._superseding_save is not None and not self._adapter.is_writing():
+            path, step = self._superseding_save
+            self._superseding_save = None
             if is_remote(path) or Path(path).exists():
                 supersede(self._adapter, path, step)
 

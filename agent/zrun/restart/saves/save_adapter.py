@@ -135,7 +135,7 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Extra
     with in_phase(rank, Phase.SAVE), _without_making_room():
         shield = Shield(extras, forced=True)  # before the barrier, while no rank has begun to write
         # `requested` means that the user has asked for this save, which is then kept for good. Only rank 0 knows that.
-        requested = on_any_rank(extras.serves_user())
+        requested = on_any_rank(extras.user_requests.close())
         if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
             return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
         return _save_shielded(adapter, step, shield, on_any_rank, requested=requested)

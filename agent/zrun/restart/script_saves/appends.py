@@ -67,15 +67,17 @@ class Appends:
         if event.flags & os.O_TRUNC or event.is_removal:
             if len(self.emptied) < _MAX_REMEMBERED:
                 self.emptied.add(name)
-        elif event.flags & os.O_APPEND and len(self._reported_paths) < _MAX_REPORTED:
-            path = os.path.abspath(name)  # noqa: PTH100 - no link is resolved: a script may open its file once per row
-            self._seen_base_names.add(Path(path).name)
-            if path not in self._reported_paths and not path.startswith(self._own_dirs) and _is_data(path):
-                self._reported_paths.add(path)
-                if (size := _size(path)) is not None:
-                    self._rank.note(
-                        RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied
-                    )
+            return
+        if not event.flags & os.O_APPEND or len(self._reported_paths) >= _MAX_REPORTED:
+            return
+
+        path = os.path.abspath(name)  # noqa: PTH100 - no link is resolved: a script may open its file once per row
+        self._seen_base_names.add(Path(path).name)
+        if path in self._reported_paths or path.startswith(self._own_dirs) or not _is_data(path):
+            return
+        self._reported_paths.add(path)
+        if (size := _size(path)) is not None:
+            self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied)
 
     def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event.
@@ -94,35 +96,39 @@ class Appends:
                 with suppress(OSError):  # it was closed
                     # Descriptors 0 to 2 are the standard streams. A link's mode shows how its file was opened.
                     if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
-                        self._found_open(link.readlink())
+                        self._record_open_file(link.readlink())
         # With many open files, look less often, so that this takes at most 0.5 % of the time.
         self._next_poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 
-    def _found_open(self, path: Path) -> None:
-        if path.name not in self._seen_base_names and str(path) not in self.emptied and not _NOT_DATA.search(str(path)):
-            self._seen_base_names.add(path.name)
-            if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
-                self._ledger.append("open", path=str(path))
+    def _record_open_file(self, path: Path) -> None:
+        if path.name in self._seen_base_names or str(path) in self.emptied or _NOT_DATA.search(str(path)):
+            return
+        self._seen_base_names.add(path.name)
+        if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
+            self._ledger.append("open", path=str(path))
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:
         """Name the files that an earlier attempt had open for writing, if the job takes no steps."""
         # A Session writes no `stepped` event, so its `session` event stands for its steps.
-        if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
-            paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
-            if names := sorted(path.name for path in paths if path.exists()):
-                listed = format_list(names, 3)
-                self._rank.warn(
-                    f"the script runs again from its first line, so it may write the same rows to {listed} again"
-                )
+        if self._rank.rank != 0 or any(entry["event"] in ("stepped", "session") for entry in earlier):
+            return
+        paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
+        if names := sorted(path.name for path in paths if path.exists()):
+            listed = format_list(names, 3)
+            self._rank.warn(
+                f"the script runs again from its first line, so it may write the same rows to {listed} again"
+            )
 
 
 def _is_data(path: str) -> bool:
     """Return whether the file that is being opened is no log, by its name and by who opens it."""
-    # Search the stack for a logging library. `frame` ends as None if there is none.
     frame: Any = sys._getframe()  # noqa: SLF001 - documented, and inspect.stack() would read source files
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] not in ("logging", "loguru"):
+    while frame is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package in ("logging", "loguru"):
+            return False
         frame = frame.f_back
-    return frame is None and not _NOT_DATA.search(path)
+    return not _NOT_DATA.search(path)
 
 
 def _size(path: str) -> int | None:

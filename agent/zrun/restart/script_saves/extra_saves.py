@@ -10,16 +10,13 @@ import glob
 import hashlib
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.core import env
-from zrun.core.ipc.heartbeat import StopKind
-from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import deletion
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor
@@ -28,28 +25,75 @@ from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import partial_saves
 from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
+from zrun.restart.script_saves.user_requests import UserRequests
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.training import training_of
 
 _SAVED: Final = "extra-save"
-"""A ledger event: an extra save, with the fields that `record` lists."""
+"""A ledger event: an extra save, with the fields of `_Record`."""
 _SCRATCH: Final = "scratch-folder"
 """A ledger event: a hidden folder of zrun's, which the next attempt deletes."""
-_STARTED_AT: Final = time.time()
+
+
+class _Record(NamedTuple):
+    """What the ledger has of one extra save."""
+
+    path: str
+    step: int
+    series: str | None
+    """The saves of one training. It keeps all that the user has `requested`, and the newest of the others."""
+    requested: bool
+    stamp: list[Any] | None
+    """The name, size and time of its largest file. A remote save and another rank's have none."""
+    facts: dict[str, Any]
+    """Whatever the program's adapter wants to remember."""
+    files: Inventory | None
+    """The size and time of every file, if they could be listed."""
+
+    @classmethod
+    def from_entry(cls, entry: Entry) -> "_Record":
+        return cls(
+            path=entry["path"],
+            step=entry["step"],
+            series=entry["series"],
+            requested=entry["requested"],
+            stamp=entry["stamp"],
+            facts=entry["facts"],
+            files=entry.get("files"),
+        )
+
+    def inventory(self) -> Inventory | None:
+        if self.files:
+            return self.files
+        if not self.stamp:
+            return None
+        # Releases up to 0.4.0 have recorded only the stamp. That is enough for a save that is one file, named WHOLE.
+        largest_file, size, modified_ns = self.stamp
+        return {WHOLE: [size, modified_ns]} if largest_file == WHOLE else None
+
+    def fits_stamp(self) -> bool:
+        if self.stamp is None:
+            return is_remote(self.path) or os.path.lexists(self.path)
+        largest_file, size, modified_ns = self.stamp
+        try:
+            status = reads.retry(Path(self.path, largest_file).lstat)
+        except OSError:
+            return False
+        return bool(status.st_size == size and status.st_mtime_ns == modified_ns)
+
+    def find_reason_to_keep(self, newer_step: int, changes: str = "") -> str:
+        """Return why a save of `newer_step` does not replace this one, or "". `changes` are those to its files."""
+        state = SavedState(self.step, is_requested=self.requested, changes=changes)
+        return deletion.find_reason_to_keep(state, Successor(newer_step))
 
 
 class ExtraSaves:
-    """One rank's view of the job's extra saves, in all attempts.
+    """One rank's view of the job's extra saves, in all attempts. No method is collective.
 
-    Each is entered in the ledger with a stamp: the name, size and time of its largest file. A path is an extra save
-    only while that stamp fits. So one that the program overwrites, or that the user renames or copies, is theirs from
-    then on, and a deletion needs no entry. Nothing is added to the user's folders for longer than a save takes.
+    A path is an extra save only while its stamp fits. So one that the program overwrites, or that the user renames or
+    copies, is theirs from then on. Nothing is added to the user's folders for longer than a save takes.
 
-    The entry also lists every file. zrun deletes an extra save only while it is exactly that list. One to which someone
-    has added files stays, and still counts for no rotation of the program.
-
-    A series is the saves of one training. It keeps all that the user has requested, and the newest of the others.
-    No method is collective.
+    zrun deletes an extra save only while it has exactly the recorded files. One to which someone has added files stays,
+    and still counts for no rotation of the program.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -63,22 +107,17 @@ class ExtraSaves:
         self.deleted: set[Path] = set()
         """The extra saves that this process has deleted."""
 
-        self._entries: list[Entry] = []
+        self._records: list[_Record] = []
         self._spared: set[str] = set()
         """The outdated saves that this process has decided to keep. It does not try to delete them again."""
-
-        # The latest request to save
-        self._request_step = -1
-        self._from_user = False
-        self._has_open_request = False
-        """The user has requested a save, and none has been made for it yet."""
+        self.user_requests = UserRequests(rank)
 
         folder = env.get(env.ATTEMPT_DIR)
         self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
 
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
-        self._entries = [entry for entry in earlier if entry["event"] == _SAVED]
+        self._records = [_Record.from_entry(entry) for entry in earlier if entry["event"] == _SAVED]
         for scratch in {Path(entry["path"]) for entry in earlier if entry["event"] == _SCRATCH}:
             try:
                 self._clear(scratch)
@@ -95,11 +134,13 @@ class ExtraSaves:
         if leads_node():
             shutil.rmtree(scratch, ignore_errors=True)
 
+    # Looking up
+
     def __contains__(self, path: str | Path) -> bool:
-        if not self._entries:
+        if not self._records:
             return False
         name = name_of(path)
-        return any(entry["path"] == name and _is_unchanged(entry) for entry in self._entries)
+        return any(record.path == name and record.fits_stamp() for record in self._records)
 
     def find_reason_to_keep(self, path: str | Path) -> str:
         """Return why a new save must not take the place of `path`, or "" if it may."""
@@ -108,7 +149,7 @@ class ExtraSaves:
     def _describe_changes(self, path: str | Path) -> str:
         """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
         name = name_of(path)
-        inventories = [_inventory_of(entry) for entry in self._entries if entry["path"] == name]
+        inventories = [record.inventory() for record in self._records if record.path == name]
         recorded_inventories = [inventory for inventory in inventories if inventory is not None]
         if not recorded_inventories:
             return "zrun has no list of the files that it had saved there"
@@ -116,83 +157,62 @@ class ExtraSaves:
             current_inventory = reads.retry(lambda: take_inventory(name))
         except OSError as error:
             return f"its files cannot be checked: {error}"
-        return (
-            ""
-            if current_inventory in recorded_inventories
-            else f"it is not as zrun had it saved: {describe_difference(recorded_inventories[-1], current_inventory)}"
-        )
+        if current_inventory in recorded_inventories:
+            return ""
+        return f"it is not as zrun had it saved: {describe_difference(recorded_inventories[-1], current_inventory)}"
 
     def in_folder(self, folder: Path) -> Iterator[Path]:
-        paths = {Path(entry["path"]) for entry in self._entries}
+        paths = {Path(record.path) for record in self._records}
         return (path for path in paths if path.parent == folder and path in self)
 
     def facts_of(self, path: str | Path) -> dict[str, Any] | None:
         """Return what was recorded with the newest extra save at `path`, even if that is gone."""
         name = name_of(path)
-        return next((entry["facts"] for entry in reversed(self._entries) if entry["path"] == name), None)
-
-    # Who has asked
-
-    def take_request(self, step: int) -> bool:
-        """Call on rank 0 for a request to save the job's `step`. Returns whether it is the user's.
-
-        The supervisor requests saves too, and marks its own requests with a file. Only the user's saves are kept for
-        good.
-        """
-        if step != self._request_step:
-            self._request_step = step
-            self._from_user = not _take_supervisors_mark()
-            self._has_open_request = self._from_user
-        return self._from_user
-
-    def serves_user(self) -> bool:
-        """Return whether this step's save answers an open request of the user's, and close that request.
-
-        A request from an earlier step still counts, unless the present save is for a stop.
-        """
-        is_of_this_step = self._request_step == training_of(self.rank).step
-        request = self.rank.stop_request()
-        is_for_stop = request is not None and request.kind is StopKind.STOP
-        unserved = self._has_open_request
-        self._has_open_request = False
-        return unserved and (is_of_this_step or not is_for_stop)
+        return next((record.facts for record in reversed(self._records) if record.path == name), None)
 
     # Saving and deleting
+
+    def take_request(self, step: int) -> bool:
+        """Call on rank 0 for a request to save the job's `step`. Returns whether the user has made it."""
+        return self.user_requests.receive(step)
 
     def record(self, path: str | Path, step: int, *, requested: bool, files: Path | None = None, **facts: Any) -> None:
         """Enter an extra save. `files` is where it is now, if it has yet to be renamed to `path`. Raises OSError."""
         name = name_of(path)
-        entry = {
-            "path": name,
-            "step": step,
-            "series": self._series_of(name),
-            "requested": requested,
-            "stamp": None if is_remote(name) else _stamp_of(files or Path(name)),
-            "facts": facts,
-            "files": None,
-        }
+        record = _Record(
+            path=name,
+            step=step,
+            series=self._series_of(name),
+            requested=requested,
+            stamp=None if is_remote(name) else _stamp_of(files or Path(name)),
+            facts=facts,
+            files=None,
+        )
         with suppress(OSError):  # it is then never deleted
-            entry["files"] = take_inventory(files or name)
+            record = record._replace(files=take_inventory(files or name))
         self._spared.discard(name)
-        self._enter(entry)
+        self._enter(record)
 
     def record_follow_up(self, path: Path) -> None:
         """Add what the program's callbacks and zrun's seal have written into the save that was just recorded."""
         name = name_of(path)
-        entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
+        record = self._newest_at(name)
         with suppress(OSError), self.untracked():
-            if (files := take_inventory(name)) != entry["files"]:
-                self._enter(entry | {"files": files, "stamp": _stamp_of(Path(name))})
+            if (files := take_inventory(name)) != record.files:
+                self._enter(record._replace(files=files, stamp=_stamp_of(Path(name))))
 
-    def _enter(self, entry: Entry) -> None:
-        self._entries.append(entry)
+    def _newest_at(self, name: str) -> _Record:
+        return next(record for record in reversed(self._records) if record.path == name)
+
+    def _enter(self, record: _Record) -> None:
+        self._records.append(record)
         if self.ledger is not None:
-            self.ledger.append(_SAVED, **entry)
+            self.ledger.append(_SAVED, **record._asdict())
 
     def recognize(self, path: Path, step: int) -> None:
         """Know of an extra save that another rank has recorded, and will delete."""
-        entry = {"path": name_of(path), "step": step, "series": None, "requested": False, "stamp": None, "facts": {}}
-        self._entries.append(entry)
+        record = _Record(name_of(path), step, series=None, requested=False, stamp=None, facts={}, files=None)
+        self._records.append(record)
 
     def superseded_by(self, path: str | Path, step: int) -> list[str]:
         """Return the extra saves that are needless once the checkpoint at `path` is complete.
@@ -202,15 +222,12 @@ class ExtraSaves:
         newer = name_of(path)
         series = self._series_of(newer)
         superseded_names = []
-        newest_entries = {entry["path"]: entry for entry in self._entries}
-        for name, entry in newest_entries.items():
-            is_needless = entry["series"] == series and not deletion.find_reason_to_keep(
-                _state_of(entry), Successor(step)
-            )
-            if not is_needless or name in self._spared:
+        newest_records = {record.path: record for record in self._records}
+        for name, record in newest_records.items():
+            if record.series != series or record.find_reason_to_keep(step) or name in self._spared:
                 continue
             contains_newer = Path(newer).is_relative_to(name)
-            if not contains_newer and _is_unchanged(entry):
+            if not contains_newer and record.fits_stamp():
                 superseded_names.append(name)
         return superseded_names
 
@@ -219,24 +236,24 @@ class ExtraSaves:
         for name in names:
             try:
                 with self.untracked():
-                    if is_remote(name) and _is_empty_prefix(name):
-                        continue  # an earlier attempt has deleted it
-
-                    entry = next(entry for entry in reversed(self._entries) if entry["path"] == name)
-                    state = _state_of(entry, self._describe_changes(name))
-                    if reason := deletion.find_reason_to_keep(state, Successor(step)):
-                        self._spare(name, reason)
-                        continue
-
-                    if not is_remote(name):
-                        self._delete_local(Path(name))
-                    elif not self._delete_remote(name, delete_remote):
-                        continue
-                self.rank.say(f"deleted {name}: it was saved at zrun's request, and a newer checkpoint is complete")
+                    was_deleted = self._try_to_delete(name, step, delete_remote)
+                if was_deleted:
+                    self.rank.say(f"deleted {name}: it was saved at zrun's request, and a newer checkpoint is complete")
             except FileNotFoundError:
                 continue  # the program or another rank was first
             except OSError as error:
                 self.rank.warn(f"zrun could not delete {name}, which it had the program save: {error}")
+
+    def _try_to_delete(self, name: str, step: int, delete_remote: Callable[[str], object] | None) -> bool:
+        if is_remote(name) and _is_empty_prefix(name):
+            return False  # an earlier attempt has deleted it
+        if reason := self._newest_at(name).find_reason_to_keep(step, self._describe_changes(name)):
+            self._spare(name, reason)
+            return False
+        if is_remote(name):
+            return self._delete_remote(name, delete_remote)
+        self._delete_local(Path(name))
+        return True
 
     def _spare(self, name: str, reason: str) -> None:
         self._spared.add(name)
@@ -247,7 +264,7 @@ class ExtraSaves:
         """Return whether it is gone. Not every program can delete there."""
         if delete is not None:
             delete(url)
-        self._entries[:] = [entry for entry in self._entries if entry["path"] != url]
+        self._records[:] = [record for record in self._records if record.path != url]
         return _is_empty_prefix(url)
 
     def _delete_local(self, path: Path) -> None:
@@ -305,19 +322,6 @@ def name_of(path: str | Path) -> str:
     return str(Path(os.path.realpath(absolute.parent), absolute.name))
 
 
-def _take_supervisors_mark() -> bool:
-    """Remove the file that marks a save request as zrun's own, and return whether it counts.
-
-    A mark from before this process is of a request that was never served.
-    """
-    mark = Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST)
-    with suppress(OSError):
-        made_at = mark.stat().st_mtime
-        mark.unlink()
-        return made_at >= _STARTED_AT
-    return False
-
-
 def _stamp_of(checkpoint: Path) -> list[Any]:
     statuses = {path: path.lstat() for path in files_of(checkpoint)}
     if not statuses:
@@ -326,30 +330,7 @@ def _stamp_of(checkpoint: Path) -> list[Any]:
     return [str(largest.relative_to(checkpoint)), statuses[largest].st_size, statuses[largest].st_mtime_ns]
 
 
-def _state_of(entry: Entry, changes: str = "") -> SavedState:
-    return SavedState(entry["step"], is_requested=entry["requested"], changes=changes)
-
-
-def _inventory_of(entry: Entry) -> Inventory | None:
-    """Releases up to 0.4.0 have recorded only the stamp, which describes all of a save only if that is one file."""
-    stamp = entry["stamp"]
-    # An inventory maps each file to its size and time. WHOLE is the name in it of a save that is a single file.
-    return entry.get("files") or ({WHOLE: stamp[1:]} if stamp and stamp[0] == WHOLE else None)
-
-
 def _is_empty_prefix(url: str) -> bool:
     with suppress(OSError):
         return not take_inventory(url)
     return False
-
-
-def _is_unchanged(entry: Entry) -> bool:
-    """Return whether the stamp still fits. A remote save and another rank's have no stamp to check."""
-    if entry["stamp"] is None:
-        return is_remote(entry["path"]) or os.path.lexists(entry["path"])
-    largest_file, size, modified_ns = entry["stamp"]
-    try:
-        status = reads.retry(Path(entry["path"], largest_file).lstat)
-    except OSError:
-        return False
-    return bool(status.st_size == size and status.st_mtime_ns == modified_ns)

@@ -1,6 +1,6 @@
 """Hands a restarted script its own checkpoint, through `restart.args` or its resume option.
 
-zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So resume_option.py lists
+zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So options/values.py lists
 candidate values, and each attempt tries one. If the script does not resume with it, the attempt ends with a *refusal*,
 an error that has zrun restart it with the next value. An *export* is a save without the optimizer's state.
 

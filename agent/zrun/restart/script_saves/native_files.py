@@ -14,8 +14,8 @@ from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Kind
 from zrun.restart.script_saves import hooks, room
-from zrun.restart.script_saves.archives import Archives
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
+from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of

@@ -31,6 +31,8 @@ _RELEASED: Final = "held-released"
 _OPERATIONS: Final = ("written", "moved", "removed")
 _FILE_CLOCK: Final = 5
 """CLOCK_REALTIME_COARSE. Files get their times from it, and it lags the exact clock by some milliseconds."""
+_places_in_ledger: set[Path] = set()
+"""The places that are in the ledger. A program may list its folder after every step."""
 
 
 class Shield:
@@ -82,14 +84,17 @@ class Shield:
             self._extras.deleted.discard(event.path)
             event.recreate()
         elif self._forced:
-            self._shield(event)
+            self._prepare_undo(event)
         elif event.operation is Operation.LIST:
-            for path in list(self._extras.in_folder(event.path)):
-                if self._extras.find_reason_to_keep(path):
-                    self._changed_extra_saves.add(path)
-                self._hold(path, kept_files.move)
+            self._hide_extra_saves(event.path)
 
-    def _shield(self, event: FileEvent) -> None:
+    def _hide_extra_saves(self, folder: Path) -> None:
+        for path in list(self._extras.in_folder(folder)):
+            if self._extras.find_reason_to_keep(path):
+                self._changed_extra_saves.add(path)
+            self._hold(path, kept_files.move)
+
+    def _prepare_undo(self, event: FileEvent) -> None:
         """Hold what a forced save is about to destroy, and note what it creates.
 
         A file that is about to be overwritten moves out of the way, so the program writes a new one.
@@ -171,39 +176,29 @@ class Shield:
             self._extras.ledger.append(event, step=self._step, **fields)
 
 
-_places_in_ledger: set[Path] = set()
-"""The places that are in the ledger. A program may list its folder after every step."""
-
-
 # In the next attempt
 
 
 def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
-    """Finish what a kill has interrupted. Call on every rank before the script starts.
-
-    For each file that is still held:
-
-        its path is   it was held for                    the held file
-        free          any reason                         moves back
-        taken         a forced save that was cut off     moves back; what is in the way is kept, as it may be the user's
-        taken         a forced save that succeeded       is deleted, because that save has replaced it
-        taken         hiding it from the rotation        stays where it is
-    """
+    """Finish what a kill has interrupted. Call on every rank before the script starts."""
     failed_saves = _undone(earlier)
     last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
     for entry in last_entry_by_place.values():
         place = Path(entry["place"])
         path = Path(entry["path"])
         was_cut_off = entry["forced"] and _save_of(entry) in failed_saves
+
         with suppress(FileExistsError, FileNotFoundError):  # another rank is first
             if os.path.lexists(place) and not os.path.lexists(path):
                 _put_back(place, path)
             elif os.path.lexists(place) and was_cut_off:
+                # What is in the way is kept, because it may be the user's.
                 aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
                 _put_back(place, path, aside)
                 say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
             elif os.path.lexists(place) and not entry["forced"]:
                 continue  # an extra save whose name is taken, and to which someone may have added files
+            # The file is back, or else a forced save has succeeded and replaced it.
             _remove_place(place)
 
 

@@ -24,9 +24,9 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.operations import FileOperations
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
+from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.shell import Resumption
-from zrun.restart.script_saves.uncounted_saves import UncountedSaves
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext

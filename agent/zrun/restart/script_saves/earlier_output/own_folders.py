@@ -49,34 +49,31 @@ class OwnFolders:
 
         paths = _paths(entries, CREATED, "written") | _paths(entries, "moved", key="target") | self._outputs
         self._known = {ancestor for path in paths | of_first_start for ancestor in (path, *path.parents)}
+        """All that the job has written, and the folders above that."""
 
         # Never rename a folder that holds the working directory, or zrun's own files.
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
         created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, of_first_start)}
-        self._created = {path for path in created if not _holds(path, in_use)}
+        self._renamable = {path for path in created if not _holds(path, in_use)}
 
     def named_by(self, text: str) -> frozenset[Path]:
         """Return the job's own folders that an error's `text` names."""
-        return _outermost(folder for folder in self._mentioned_in(text) if self._is_own(folder, strict=False))
+        return _outermost(folder for folder in self._mentioned_in(text) if self._is_own(folder, checks_folders=False))
 
     def likely(self, arguments: Sequence[str]) -> frozenset[Path]:
-        """Return the job's own folders that look like its output, given the script's `arguments`.
-
-        They hold the training's output, or next to nothing. The latter rule spares a data set.
-        """
+        """Return the job's own folders that look like its output, given the script's `arguments`."""
         named_folders = self._mentioned_in(" ".join(arguments))
         # If the arguments name `outputs/a`, that folder is the candidate, and not all of `outputs`.
         their_parents = {parent for folder in named_folders for parent in folder.parents}
         own_folders = _outermost(
-            folder for folder in self._created - their_parents if self._is_own(folder, strict=True)
+            folder for folder in self._renamable - their_parents if self._is_own(folder, checks_folders=True)
         )
-        nearby = {folder for folder in own_folders if folder in named_folders or folder.is_relative_to(Path.cwd())}
-        nearby |= self._of_first_start
-        return frozenset(
-            folder
-            for folder in own_folders
-            if _holds(folder, self._outputs) or (folder in nearby and _is_small(folder))
-        )
+        return frozenset(folder for folder in own_folders if self._looks_like_output(folder, named_folders))
+
+    def _looks_like_output(self, folder: Path, named_folders: set[Path]) -> bool:
+        """It holds the training's output, or else next to nothing. The latter rule spares a data set."""
+        is_nearby = folder in named_folders or folder.is_relative_to(Path.cwd()) or folder in self._of_first_start
+        return _holds(folder, self._outputs) or (is_nearby and _is_small(folder))
 
     def _mentioned_in(self, text: str) -> set[Path]:
         """Return the folders that the job has created and that `text` mentions.
@@ -84,25 +81,27 @@ class OwnFolders:
         A word may be any path to a folder. A name with spaces is found by its usual spellings.
         """
         words = {os.path.realpath(word.rstrip(".:!?")) for word in _WORD.findall(text.replace("\0", " "))}
-        with_spaces = {folder for folder in self._created if " " in folder.name and os.path.relpath(folder) in text}
-        return with_spaces | {folder for folder in self._created if str(folder) in words}
+        with_spaces = {folder for folder in self._renamable if " " in folder.name and os.path.relpath(folder) in text}
+        return with_spaces | {folder for folder in self._renamable if str(folder) in words}
 
-    def _is_own(self, folder: Path, *, strict: bool) -> bool:
+    def _is_own(self, folder: Path, *, checks_folders: bool) -> bool:
         """Return whether the folder holds nothing of others, and is still the one that the job has saved to.
 
         If all that the job has saved there is gone, someone has put another folder in its place.
         """
         saved = [path for path in self._saved if path.is_relative_to(folder)]
-        return (not saved or any(map(Path.exists, saved))) and not self._has_foreign(folder, strict=strict)
+        if saved and not any(map(Path.exists, saved)):
+            return False
+        return not self._has_foreign(folder, checks_folders=checks_folders)
 
-    def _has_foreign(self, path: Path, *, strict: bool) -> bool:
-        """Return whether `path` is or holds a checkpoint that the ledger lacks, or if `strict`, such a folder."""
+    def _has_foreign(self, path: Path, *, checks_folders: bool) -> bool:
+        """Return whether `path` is or holds a checkpoint that the ledger lacks, or optionally such a folder."""
         if path in self._framework_saves or path.name.startswith((".zrun-", "__pycache__")):
             return False
         if not is_folder(path):
             return path not in self._known and file_types.kind_of_name(path) is Kind.STATE
-        is_foreign = strict and path not in self._known
-        return is_foreign or any(self._has_foreign(part, strict=strict) for part in path.iterdir())
+        is_foreign = checks_folders and path not in self._known
+        return is_foreign or any(self._has_foreign(part, checks_folders=checks_folders) for part in path.iterdir())
 
 
 def _paths(entries: Iterable[Entry], *events: str, key: str = "path") -> set[Path]:

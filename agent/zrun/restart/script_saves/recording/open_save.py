@@ -27,10 +27,12 @@ class OpenSave:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._files = self._files_before = 0
+        self._files = 0
+        self._files_of_last_save = 0
         self._counters: Path | None = None
         """The I/O counters of the thread that saves. None while the flag is down."""
-        self._active_at = self._sampled_at = 0.0
+        self._active_at = 0.0
+        self._sampled_at = 0.0
         self._bytes = 0
 
     def file_opened(self) -> None:
@@ -44,12 +46,15 @@ class OpenSave:
 
     def training_continues(self) -> None:
         if self._files:
-            self._files_before = self._files
+            self._files_of_last_save = self._files
             self._files = 0
             self._close()
 
     def poll(self, at_boundary: bool) -> None:
-        """Lower the flag if the save has been quiet for long enough. Only the watcher thread reads /proc."""
+        """Lower the flag if the save has been quiet for long enough.
+
+        `at_boundary` marks a call from the training thread. Only the calls from zrun's watcher thread read /proc.
+        """
         if (counters := self._counters) is None:
             return
         now = time.monotonic()
@@ -62,7 +67,7 @@ class OpenSave:
 
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
-        has_all_files = 0 < self._files_before <= self._files and self._rank.phase()[0] is not Phase.SAVE
+        has_all_files = 0 < self._files_of_last_save <= self._files and self._rank.phase()[0] is not Phase.SAVE
         quiet_limit_s = _LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S
         if now - self._active_at > quiet_limit_s:
             self._close()

@@ -87,6 +87,7 @@ class FileOperations:
             self._remove(event.path)
 
     def _is_housekeeping(self, path: Path) -> bool:
+        """Whether the path is in the control folder of zrun's own checkpoints."""
         return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
