@@ -1,12 +1,10 @@
-"""Keeps the user's modules and zrun's imports apart when a file beside the script is named like a standard module.
+"""Tells the user's modules from installed ones, and keeps a user's file from replacing a standard module for zrun.
 
-Under plain Python, `import secrets` finds such a file. In a rank, zrun has already imported the standard module, and
-its own later imports still need that one. This module imports only what `python -m` has loaded.
+Say that the user has a `secrets.py` beside the script, which *shadows* the standard module. Under plain Python, the
+script's `import secrets` finds that file. In a rank, zrun has already imported the standard module, and still needs it.
+So that one moves from `sys.modules` to `_standard`, and zrun's later modules get an `__import__` that looks there.
 
-So the shadowed standard modules move from `sys.modules` to `_standard`, and the script imports the user's files. The
-zrun modules that are loaded afterwards get an `__import__` of their own, which looks in `_standard`.
-
-The first functions answer a related question for the rest of zrun: whether a loaded module is the user's or installed.
+This module runs before any such protection, so it imports only what `python -m` has loaded.
 """
 
 import builtins
@@ -27,16 +25,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 _STANDARD_LIBRARY = f"{os.path.dirname(os.__file__)}/"  # noqa: PTH120 - pathlib is not loaded yet
-_HAS_SCRIPT_DIR = not getattr(sys.flags, "safe_path", False)
-"""Whether Python has put the script's directory first in sys.path. In a slice, it is the number of such entries."""
-OWN_PATH = sys.path[_HAS_SCRIPT_DIR:]
-"""Where zrun's imports are found: sys.path as Python has set it up, without the script's directory."""
-_standard: dict[str, ModuleType] = {}
-"""The standard modules that were removed from sys.modules."""
-shadowed: set[str] = set()
-"""The names of standard modules that the user's files replace."""
-shadowing_dirs: list[str] = []
-"""The entries of sys.path that have such files."""
 
 
 # Telling the user's modules from installed ones
@@ -44,10 +32,13 @@ shadowing_dirs: list[str] = []
 
 def is_user_module(name: str) -> bool:
     """Whether an imported module is the user's own code rather than an installed package."""
+    package = name.partition(".")[0]
+    if package in {"zrun", "torch"}:
+        return False
     file = file_of(name)
-    if file is None or name.partition(".")[0] in {"zrun", "torch"}:
+    if file is None:  # built in, unless it is a script such as that of `python -c`
         return name == "__main__"
-    return not _is_installed(file, name.partition(".")[0])
+    return not _is_installed(file, package)
 
 
 def is_user_package(name: str) -> bool:
@@ -95,6 +86,18 @@ def _attributes(name: str) -> "dict[str, Any]":
 
 # Files that shadow standard modules
 
+_HAS_SCRIPT_DIR = not getattr(sys.flags, "safe_path", False)
+"""Whether Python has put the script's directory first in sys.path."""
+_OWN_PATH_START = 1 if _HAS_SCRIPT_DIR else 0
+OWN_PATH = sys.path[_OWN_PATH_START:]
+"""Where zrun's imports are found: sys.path as Python has set it up, without the script's directory."""
+_standard: dict[str, ModuleType] = {}
+"""The standard modules that were removed from sys.modules."""
+shadowed: set[str] = set()
+"""The names of standard modules that the user's files replace."""
+shadowing_dirs: list[str] = []
+"""The entries of sys.path that have such files."""
+
 
 def script_dir() -> str | None:
     """The entry that Python puts first in sys.path, if any. Valid until the script runs."""
@@ -104,8 +107,8 @@ def script_dir() -> str | None:
 @contextlib.contextmanager
 def without_script_dir() -> "Iterator[None]":
     """Remove the entry that Python put first in sys.path, for the duration of the block."""
-    removed = sys.path[:_HAS_SCRIPT_DIR]
-    del sys.path[:_HAS_SCRIPT_DIR]
+    removed = sys.path[:_OWN_PATH_START]
+    del sys.path[:_OWN_PATH_START]
     try:
         yield
     finally:
@@ -142,14 +145,37 @@ def avoid_users_modules() -> None:
         sys.meta_path = [_ZrunFinder(), *sys.meta_path]  # a new list, since the caller is one of its finders
 
 
-def _library_index() -> int:
-    """Return how many entries of sys.path come before the standard library."""
-    library = _STANDARD_LIBRARY.rstrip("/")
-    return sys.path.index(library) if library in sys.path else int(_HAS_SCRIPT_DIR)
+class _ZrunFinder:
+    """Gives the zrun modules that are loaded after the script has started an `import` that skips the user's files."""
+
+    def find_spec(self, name: str, path: "Sequence[str] | None", _target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name.startswith("zrun.") else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None
+        spec.loader = _ZrunLoader(name, spec.loader.path)
+        return spec
 
 
-def _remove_shadowed() -> dict[str, ModuleType]:
-    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in shadowed}
+class _ZrunLoader(SourceFileLoader):
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = ModuleType(spec.name)
+        vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import_for_zrun}
+        return module
+
+
+def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
+    """Stand in for `__import__` in zrun's modules, and return the standard module for a shadowed name."""
+    if level:  # a relative import never names a standard module
+        return builtins.__import__(name, scope, local, names, level)
+
+    package = name.partition(".")[0]
+    loaded = _standard if package in shadowed else sys.modules
+    if package in sys.stdlib_module_names and name not in loaded:
+        _import_standard(name)
+    if package not in shadowed:
+        return builtins.__import__(name, scope, local, names, level)
+    # As with `__import__`, `from a.b import c` gets a.b, and `import a.b` gets a.
+    return _standard[name if names else package]
 
 
 def _import_standard(name: str) -> None:
@@ -166,32 +192,11 @@ def _import_standard(name: str) -> None:
         sys.modules.update(user_modules)
 
 
-def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
-    """Stand in for `__import__` in zrun's modules, and return the standard module for a shadowed name."""
-    # A relative import, which has a level, never names a standard module.
-    package = "" if level else name.partition(".")[0]
-    loaded = _standard if package in shadowed else sys.modules
-    if package in sys.stdlib_module_names and name not in loaded:
-        _import_standard(name)
-    if package not in shadowed:
-        return builtins.__import__(name, scope, local, names, level)
-    # As with `__import__`, `from a.b import c` gets a.b, and `import a.b` gets a.
-    return _standard[name if names else package]
+def _library_index() -> int:
+    """Return how many entries of sys.path come before the standard library."""
+    library = _STANDARD_LIBRARY.rstrip("/")
+    return sys.path.index(library) if library in sys.path else _OWN_PATH_START
 
 
-class _ZrunLoader(SourceFileLoader):
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = ModuleType(spec.name)
-        vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import_for_zrun}
-        return module
-
-
-class _ZrunFinder:
-    """Gives the zrun modules that are loaded after the script has started an `import` that skips the user's files."""
-
-    def find_spec(self, name: str, path: "Sequence[str] | None", _target: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name.startswith("zrun.") else None
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None
-        spec.loader = _ZrunLoader(name, spec.loader.path)
-        return spec
+def _remove_shadowed() -> dict[str, ModuleType]:
+    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in shadowed}

@@ -37,6 +37,14 @@ class Fsdp1Adapter(EngineAdapter):
         self._flat: Any = self._handle.flat_param if self._handle is not None else None
         """The flat parameter. None if the wrapper has no parameters of its own, as when nested ones hold them all."""
 
+    def _originals(self) -> list[nn.Parameter]:
+        """Return the original parameters, or placeholders if FSDP has deleted them."""
+        flat = self._flat
+        if flat._params is None and flat not in _placeholders:
+            empty = torch.empty(0, dtype=flat.dtype, device=flat.device)
+            _placeholders[flat] = [nn.Parameter(empty) for _ in flat._param_infos]
+        return list(flat._params or _placeholders[flat])
+
     def unsupported(self) -> str | None:
         if self._flat is not None and any(extension is not None for extension in self._flat._param_extensions):
             return "FullyShardedDataParallel around tensor parallelism (fully_shard is supported)"
@@ -65,14 +73,22 @@ class Fsdp1Adapter(EngineAdapter):
         if flat is None:
             return
 
+        # For each original, FSDP notes which range of it, if any, lies in this rank's slice.
         layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
         segments = []
         for parameter, shape, shard, strides in layout:
             if shard.in_shard:
-                start = shard.intra_param_start_idx
-                segments.append(Segment(parameter, shape, start, shard.numel_in_shard, shard.offset_in_shard, strides))
+                segment = Segment(
+                    parameter,
+                    shape,
+                    start=shard.intra_param_start_idx,
+                    length=shard.numel_in_shard,
+                    offset=shard.offset_in_shard,
+                    strides=strides,
+                )
             else:
-                segments.append(Segment(parameter, shape, start=0, length=0))
+                segment = Segment(parameter, shape, start=0, length=0)
+            segments.append(segment)
 
         if flat._params is None:
             yield Partition(flat, segments)
@@ -111,11 +127,3 @@ class Fsdp1Adapter(EngineAdapter):
         if hasattr(flat, "_full_param_padded") and not handle.needs_unshard():
             handle.reshard(free_unsharded_flat_param=True)
             handle._prefetched = False
-
-    def _originals(self) -> list[nn.Parameter]:
-        """Return the original parameters, or placeholders if FSDP has deleted them."""
-        flat = self._flat
-        if flat._params is None and flat not in _placeholders:
-            empty = torch.empty(0, dtype=flat.dtype, device=flat.device)
-            _placeholders[flat] = [nn.Parameter(empty) for _ in flat._param_infos]
-        return list(flat._params or _placeholders[flat])
