@@ -16,7 +16,8 @@ from zrun.watch.process.termination import Termination
 from zrun.watch.rank import stack_dumps
 from zrun.watch.rank.context import RankContext, spool_folder
 from zrun.watch.rank.script_kinds import script_kinds_of
-from zrun.watch.rank.sigterm import SignalPipe, SigtermHandler
+from zrun.watch.rank.signal_pipe import SignalPipe
+from zrun.watch.rank.sigterm import SigtermHandler
 from zrun.watch.script_hooks import script_hooks_of
 
 

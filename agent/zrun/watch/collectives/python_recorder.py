@@ -109,13 +109,6 @@ class Recorder:
 
         return kernel
 
-    def _disable(self, warning: str) -> None:
-        with self._lock:
-            self._pending.clear()
-            if self._rank.heartbeat is not None:
-                self._rank.heartbeat.stop_recording()
-        self._rank.warn(warning)
-
     def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> PendingCollective | None:
         """Record the start of a collective. Return None if nothing is recorded, as in a forked child."""
         heartbeat = self._rank.heartbeat

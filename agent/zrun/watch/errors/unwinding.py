@@ -94,10 +94,6 @@ def _analyze_stack(error: BaseException, innermost: FrameType | None, script: Co
     return _follow_through_callers(frame, error, propagation, script)
 
 
-def _analysis(frame: FrameType, error: BaseException) -> FlowAnalysis:
-    return FlowAnalysis(frame.f_code, Names.of_frame(frame), error)
-
-
 def _analyze_handler(frame: FrameType, called: FrameType | None, error: BaseException) -> Propagation:
     """Analyze the frame whose handler is running. `called` is the frame that this handler has called, if any."""
     if frame.f_code is _CONTEXTMANAGER_EXIT:

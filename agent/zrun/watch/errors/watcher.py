@@ -18,7 +18,7 @@ from zrun.watch.errors import report, unwinding
 from zrun.watch.errors.unwinding import Outcome
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.sigterm import SignalPipe
+from zrun.watch.rank.signal_pipe import SignalPipe
 from zrun.watch.rank.stack_dumps import StackDumper
 
 _EVERY_S: Final = 0.05
