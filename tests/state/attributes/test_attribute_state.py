@@ -16,7 +16,7 @@ from tests.support.state.engine import risks
 from torch import nn
 
 from zrun.core.errors import CheckpointError
-from zrun.integrations.hf.loop_state import watch_models
+from zrun.integrations.hf.omitted_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
 from zrun.state.attributes.attribute_state import AttributeState
 from zrun.state.attributes.attributes import MAX_VALUES, Attributes

@@ -23,7 +23,7 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import checkpoints, hooks, train_call
 from zrun.integrations.hf.save_adapter import TrainerSaves
-from zrun.restart.resume.chooser import CheckpointList, Selection, newest_first
+from zrun.restart.resume.chooser import Candidate, CheckpointList, Selection, newest_first
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.worker.startup import seeds
 
@@ -61,7 +61,7 @@ class ZrunCallback(train_call.ResumingCallback):
         if (train_patches := patches.acquire(_FEATURE)) is not None:
             hooks.install_resume(train_patches)
         self._trainer: Any = None
-        self._exact: SealedCheckpoints | None = None
+        self._sealed: SealedCheckpoints | None = None
         """Set only during `train()`."""
         self._chosen = Selection(None)
         self._superseded = False
@@ -92,9 +92,9 @@ class ZrunCallback(train_call.ResumingCallback):
         callbacks.append(self)
 
         self._trainer = trainer
-        self._exact = SealedCheckpoints()
+        self._sealed = SealedCheckpoints()
         self._superseded = superseded
-        self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
+        self._chosen = self._choose(self._sealed, trainer.args, argument, earlier)
         if (path := self._chosen.path) is not None:
             train_call.restore_callback_states(trainer)
 
@@ -106,15 +106,15 @@ class ZrunCallback(train_call.ResumingCallback):
             yield str(path) if path is not None else None
         finally:
             save_patches.remove()
-            self._exact.end()  # an exception skips on_train_end
+            self._sealed.end()  # an exception skips on_train_end
             self._trainer = None
-            self._exact = None
+            self._sealed = None
 
-    def _choose(self, exact: SealedCheckpoints, args: Any, argument: Any, earlier: list[Path]) -> Selection:
+    def _choose(self, sealed: SealedCheckpoints, args: Any, argument: Any, earlier: list[Path]) -> Selection:
         """Choose among the job's checkpoints and the script's `resume_from_checkpoint`, the `argument`. Collective."""
         # The ranks may have listed the directory at different times.
-        argument = exact.consensus.broadcast_from_rank_zero(argument)
-        if argument is False or (exact.context.settings.resume == "never" and not argument):
+        argument = sealed.consensus.broadcast_from_rank_zero(argument)
+        if argument is False or (sealed.context.settings.resume == "never" and not argument):
             return Selection(None)
 
         output = Path(args.output_dir).absolute()
@@ -122,15 +122,10 @@ class ZrunCallback(train_call.ResumingCallback):
         job_checkpoints = CheckpointList(
             newest_first([*in_output, *map(checkpoints.to_candidate, earlier)]), output, _HINT
         )
-        # True, or a path in the output directory, stands for the newest complete checkpoint there.
-        requested = CheckpointList(in_output, output, _HINT) if argument else None
-        if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
-            named_path = Path(argument).absolute()
-            hint = "choose another one with resume_from_checkpoint=PATH"
-            requested = CheckpointList([checkpoints.to_candidate(named_path)], named_path, hint)
-        find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
+        requested = _list_requested(argument, output, in_output)
+        find_defect = functools.partial(checkpoints.find_defect, world_size=sealed.world_size)
         # A `reader` verifies every byte, and the other ranks only the sizes.
-        return exact.choose(job_checkpoints, requested, find_defect, reader=args.should_save)
+        return sealed.choose(job_checkpoints, requested, find_defect, reader=args.should_save)
 
     def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         self._save_started_at = time.monotonic()
@@ -145,73 +140,73 @@ class ZrunCallback(train_call.ResumingCallback):
         trainer = self._trainer
         ends_epoch = float(trainer.state.epoch or 0).is_integer()
         saves_in_next_call = ends_epoch and trainer.args.save_strategy == "epoch"
-        if self._exact is None or (self._owes_save and saves_in_next_call):
+        if self._sealed is None or (self._owes_save and saves_in_next_call):
             return result
         step = trainer.state.global_step
         if self._owes_save:
             self._owes_save = False
-            self._exact.save_for_request(TrainerSaves(trainer), step)
-        self._exact.end_step(step, last=step >= trainer.state.max_steps)
+            self._sealed.save_for_request(TrainerSaves(trainer), step)
+        self._sealed.end_step(step, last=step >= trainer.state.max_steps)
         return result
 
     def _save_rng_state(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """No rank may delete older checkpoints before all have written the new one."""
         original(*args, **kwargs)
-        if self._exact is not None:
-            self._exact.barrier()
+        if self._sealed is not None:
+            self._sealed.barrier()
 
     # Trainer's events
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002 - their signature
         trainer = self._trainer
-        exact = self._exact
+        sealed = self._sealed
         if not patches.is_on(_FEATURE):
             return
-        if trainer is None or exact is None:
+        if trainer is None or sealed is None:
             raise CheckpointError(
                 "ZrunCallback was added after train() started", hint="pass it in Trainer(callbacks=[…])"
             )
 
-        exact.take_seed(self._chosen, args.seed)
+        sealed.take_seed(self._chosen, args.seed)
         if self._superseded:
             self._chosen = Selection(None)
         # Restore DDP's buckets, and then the modules' flags and non-persistent buffers. `facts` is the seal's metadata.
-        facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
-        exact.track_models(self._chosen, lambda: [train_call.model_changes(trainer)])
+        facts = sealed.begin(self._chosen, ddp_of(trainer.model_wrapped))
+        sealed.track_models(self._chosen, lambda: [train_call.model_changes(trainer)])
         for text in checkpoints.resume_warnings(args, trainer.train_dataset):
-            exact.warn(text)
+            sealed.warn(text)
         # Tell the agent from which step and checkpoint this attempt continues.
-        exact.note(self._chosen, state.global_step, state.max_steps)
+        sealed.note(self._chosen, state.global_step, state.max_steps)
         self._restore_logged(trainer, facts)
 
     def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
         """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
-        exact = self._exact
+        sealed = self._sealed
         per_rank = facts.get("ranks", [])
-        if exact is None or len(per_rank) != exact.world_size or not self._has_running_loss():
+        if sealed is None or len(per_rank) != sealed.world_size or not self._has_running_loss():
             return
-        loss, last_logged_step = per_rank[exact.rank]
+        loss, last_logged_step = per_rank[sealed.rank]
         trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
         trainer._globalstep_last_logged = last_logged_step  # noqa: SLF001
         # The mean loss that Trainer reports at the end still covers only this call.
         trainer._total_loss_scalar -= sum(loss for loss, _ in per_rank) / len(per_rank)  # noqa: SLF001
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:  # noqa: ARG002
-        if self._exact is not None:
+        if self._sealed is not None:
             # `state.epoch` is a float, which rounding may leave just below a whole number.
-            self._exact.begin_epoch(int((state.epoch or 0) + 1e-6), kwargs.get("train_dataloader"))
+            self._sealed.begin_epoch(int((state.epoch or 0) + 1e-6), kwargs.get("train_dataloader"))
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        if self._exact is not None:
-            self._exact.seed_step(state.global_step + 1)
+        if self._sealed is not None:
+            self._sealed.seed_step(state.global_step + 1)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         # After the last step, finish normally even if a stop was requested.
         is_last = state.global_step >= state.max_steps
-        self._owes_save = self._exact is not None and not is_last and self._exact.is_requested()
+        self._owes_save = self._sealed is not None and not is_last and self._sealed.is_requested()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        if self._exact is None or self._trainer is None:
+        if self._sealed is None or self._trainer is None:
             return
         self._owes_save = False
         folder = checkpoints.folder_of(args, state.global_step)
@@ -219,12 +214,26 @@ class ZrunCallback(train_call.ResumingCallback):
         if self._has_running_loss():
             running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
         writes_seal = args.should_save and not getattr(args, "save_only_model", False)
-        self._exact.saved(folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_started_at)
+        self._sealed.saved(
+            folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_started_at
+        )
 
     def _has_running_loss(self) -> bool:
         """Return whether the trainer exposes its running loss. transformers 4 keeps it in a local variable."""
         return all(hasattr(self._trainer, name) for name in _RUNNING_LOSS_FIELDS)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        if self._exact is not None:
-            self._exact.end()
+        if self._sealed is not None:
+            self._sealed.end()
+
+
+def _list_requested(argument: Any, output: Path, in_output: list[Candidate]) -> CheckpointList | None:
+    """Return the checkpoints that the script's `resume_from_checkpoint` may mean."""
+    if not argument:
+        return None
+    if isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
+        named_path = Path(argument).absolute()
+        hint = "choose another one with resume_from_checkpoint=PATH"
+        return CheckpointList([checkpoints.to_candidate(named_path)], named_path, hint)
+    # True, or a path in the output directory, stands for the newest complete checkpoint there.
+    return CheckpointList(in_output, output, _HINT)

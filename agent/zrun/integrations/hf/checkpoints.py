@@ -15,6 +15,8 @@ PREFIX: Final = "checkpoint"
 _NAME: Final = re.compile(rf"{PREFIX}-(\d+)")
 STATE: Final = "trainer_state.json"
 ADAPTER: Final = "adapter_model.safetensors"
+LOAD_METHODS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
+"""Trainer's methods that load a part of its checkpoint."""
 _UNFINISHED: Final = "checkpoint-is-incomplete.txt"
 """Trainer leaves this file in an unfinished save that SIGTERM triggered."""
 # The names under which each part may be saved. DeepSpeed keeps all three parts in its folder `global_stepN`.

@@ -65,7 +65,7 @@ class _Features:
     """The wrappers that are running, each with the id of its trainer."""
 
 
-_on = _Features()
+_features = _Features()
 
 
 # Installers
@@ -84,7 +84,7 @@ def install_steps(patches: Patches, rank: RankContext) -> None:
         observers.as_phase(f"Trainer.{name}", Phase.SAVE)
     observers.attach("Trainer._maybe_log_save_evaluate", partial(_phase_for_override, patches, observers))
     observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
-    _on.steps = observers
+    _features.steps = observers
 
 
 def _phase_for_override(patches: Patches, observers: Observers, trainer: Any, /, *_: Any, **__: Any) -> Observation:
@@ -109,16 +109,16 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     _wrap(patches)
     values.observers.observe("CallbackHandler.on_log", before=logged)
     values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
-    _on.training_step = partial(skipped_steps.training_step, bad_steps_of(rank))
-    patches.around("Trainer.training_step", _on.training_step)
-    _on.metrics = values
+    _features.training_step = partial(skipped_steps.training_step, bad_steps_of(rank))
+    patches.around("Trainer.training_step", _features.training_step)
+    _features.metrics = values
 
 
 def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
     """ZrunCallback calls this too, so that it works without zrun."""
     from zrun.integrations.hf.train_call import TrainCall
 
-    _on.resume = TrainCall
+    _features.resume = TrainCall
     _wrap(patches)
     patches.around("skip_first_batches", _skip_first_batches, on=patches.module)  # not for Accelerate's other users
 
@@ -131,7 +131,7 @@ def install_engine(patches: Patches, _rank: RankContext) -> None:
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
     # Install the hooks on loader workers now, because an evaluation may start persistent ones before the training.
     get_follower()
-    _on.engine = partial(driver.create, patches)
+    _features.engine = partial(driver.create, patches)
 
 
 def install_retention(patches: Patches, _rank: RankContext) -> None:
@@ -140,7 +140,7 @@ def install_retention(patches: Patches, _rank: RankContext) -> None:
     _wrap(patches)
     patches.around("sort_checkpoints", save_adapter.without_extra_saves)
     patches.around("Trainer._sorted_checkpoints", save_adapter.without_extra_saves)
-    _on.retention = partial(save_adapter.keeping_best, patches)
+    _features.retention = partial(save_adapter.keeping_best, patches)
 
 
 def _wrap(patches: Patches) -> None:
@@ -163,7 +163,7 @@ def _wrap(patches: Patches) -> None:
     for target in patches.targets(Kind.WRAPPER):
         if target in wrappers:
             patches.around(target, wrappers[target])
-    _on.patches[patches.feature.name] = patches
+    _features.patches[patches.feature.name] = patches
 
 
 def _wrap_replaced_methods() -> None:
@@ -171,8 +171,30 @@ def _wrap_replaced_methods() -> None:
 
     `train` is left as it is: a script's wrapper of it must get the script's own arguments.
     """
-    for patches in _on.patches.values():
+    for patches in _features.patches.values():
         patches.renew(lambda target: target.startswith("Trainer.") and target != "Trainer.train")
+
+
+# What the wrappers share
+
+
+def _call_of(owner: Any) -> "TrainCall | None":
+    """Return the call in progress of a trainer, or of its callback handler."""
+    for call in _features.calls:
+        if owner is call.trainer or owner is call.trainer.callback_handler:
+            return call
+    return None
+
+
+def _loop_of(owner: Any) -> "ManagedLoop | None":
+    call = _call_of(owner)
+    return None if call is None else call.loop
+
+
+def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    """Call `event` with the source of steps and the arguments of a callback, under the feature's guard."""
+    if _features.steps is not None:
+        _features.steps.call_guarded(event, _features.steps.framework, *args, **kwargs)
 
 
 def _outermost(wrapper: _Original) -> _Original:
@@ -181,13 +203,13 @@ def _outermost(wrapper: _Original) -> _Original:
     @wraps(wrapper)
     def once(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         key = (wrapper, id(trainer))
-        if key in _on.entered:
+        if key in _features.entered:
             return original(trainer, *args, **kwargs)
-        _on.entered.add(key)
+        _features.entered.add(key)
         try:
             return wrapper(original, trainer, *args, **kwargs)
         finally:
-            _on.entered.discard(key)
+            _features.entered.discard(key)
 
     return once
 
@@ -196,24 +218,24 @@ def _outermost(wrapper: _Original) -> _Original:
 
 
 def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-    assert _on.resume is not None
+    assert _features.resume is not None
     _wrap_replaced_methods()
-    call = _on.resume(trainer, resume_from_checkpoint, _on.engine)
-    with call.running(_on.calls) as resume, _wrapping_own_step(type(trainer)):
+    call = _features.resume(trainer, resume_from_checkpoint, _features.engine)
+    with call.running(_features.calls) as resume, _wrapping_own_step(type(trainer)):
         return original(trainer, resume, *args, **kwargs)
 
 
 @contextmanager
 def _wrapping_own_step(trainer_class: type) -> Iterator[None]:
     """Put the wrapper of `training_step` on a subclass's override too, which need not call Trainer's."""
-    patches = _on.patches.get("trainer-metrics")
-    if patches is None or _on.training_step is None or not patches.uses("Trainer.training_step"):
+    patches = _features.patches.get("trainer-metrics")
+    if patches is None or _features.training_step is None or not patches.uses("Trainer.training_step"):
         yield
         return
 
     on_subclass = Patches(patches.feature)
     if inspect.isfunction(inspect.getattr_static(trainer_class, "training_step")):
-        on_subclass.around("Trainer.training_step", _on.training_step, on=trainer_class)
+        on_subclass.around("Trainer.training_step", _features.training_step, on=trainer_class)
     try:
         yield
     finally:
@@ -251,8 +273,8 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
         call.track_models()
     _report(_train_began, *args, **kwargs)
     # Each event of the handler gets the TrainingArguments, the TrainerState and the TrainerControl, in this order.
-    if _on.metrics is not None and args:
-        _on.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, *args[:2]))
+    if _features.metrics is not None and args:
+        _features.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, *args[:2]))
     if loop is not None:
         loop.training_began()
     return control
@@ -284,7 +306,7 @@ def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwarg
     """Trainer reads all batches of one step."""
     if args and isinstance(args[0], Iterator) and (loop := _loop_of(trainer)) is not None:
         args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
-    if _on.steps is not None and _on.steps.uses("Trainer.get_batch_samples"):
+    if _features.steps is not None and _features.steps.uses("Trainer.get_batch_samples"):
         _report(_step_began, trainer.args, trainer.state)
     return original(trainer, *args, **kwargs)
 
@@ -297,9 +319,9 @@ def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: A
 
 
 def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if _on.metrics is not None and len(args) > 1:
+    if _features.metrics is not None and len(args) > 1:
         # `args[1]` is the TrainerState. A bad loss raises here, before a callback can save the step.
-        _on.metrics.check_step(args[1].global_step)
+        _features.metrics.check_step(args[1].global_step)
     _report(_step_ended, *args, **kwargs)
     return original(handler, *args, **kwargs)
 
@@ -322,7 +344,7 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
     call = _call_of(trainer)
     if (loop := _loop_of(trainer)) is not None:
         loop.framework_saves()
-    keeping_best = nullcontext() if _on.retention is None else _on.retention(trainer)
+    keeping_best = nullcontext() if _features.retention is None else _features.retention(trainer)
     recording = nullcontext() if call is None else call.saving()
     with keeping_best, recording:
         return original(trainer, *args, **kwargs)
@@ -340,15 +362,15 @@ def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 
 def _speed_metrics(original: _Original, split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
     """Add the time of earlier attempts, because the restored steps and tokens cover them too."""
-    call = _on.calls[-1] if _on.calls else None
+    call = _features.calls[-1] if _features.calls else None
     if split == "train" and call is not None and call.loop is not None:
-        start_time -= call.loop.earlier_s
+        start_time -= call.loop.position.earlier_s
     return original(split, start_time, *args, **kwargs)
 
 
 def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if _on.metrics is not None and _on.metrics.observers.uses("CallbackHandler.on_train_end"):
-        _on.metrics.observers.call_guarded(_on.metrics.finish)
+    if _features.metrics is not None and _features.metrics.observers.uses("CallbackHandler.on_train_end"):
+        _features.metrics.observers.call_guarded(_features.metrics.finish)
     if (loop := _loop_of(handler)) is not None:
         loop.finish()
     control = original(handler, *args, **kwargs)
@@ -356,26 +378,7 @@ def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: An
     return control
 
 
-# Reports
-
-
-def _call_of(owner: Any) -> "TrainCall | None":
-    """Return the call in progress of a trainer, or of its callback handler."""
-    for call in _on.calls:
-        if owner is call.trainer or owner is call.trainer.callback_handler:
-            return call
-    return None
-
-
-def _loop_of(owner: Any) -> "ManagedLoop | None":
-    call = _call_of(owner)
-    return None if call is None else call.loop
-
-
-def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    """Call `event` with the source of steps and the arguments of a callback, under the feature's guard."""
-    if _on.steps is not None:
-        _on.steps.call_guarded(event, _on.steps.framework, *args, **kwargs)
+# The events for `_report`
 
 
 def _train_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:

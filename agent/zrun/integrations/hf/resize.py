@@ -10,10 +10,11 @@ real step minus the planned one, is -40, and is added to the last step. `positio
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
+from zrun.integrations.hf.namespaces import namespaces_with
 from zrun.integrations.hf.plan import Plan
 from zrun.restart.verify.results import Risk
 from zrun.state.data.passes import length_of
@@ -61,11 +62,14 @@ class TrainerResize:
         if epoch_batches is not None and math.ceil(epoch_batches / accumulation) != plan.steps_per_epoch:
             epoch_batches = plan.steps_per_epoch * accumulation  # older versions drop the last, partial step
 
+        # `batching` says how an epoch's samples are divided among ranks, batches and steps.
         batching = dealing.describe(loader, args.world_size, accumulation, epoch_batches)
         position = self.resizer.plan(batching, args.max_steps if args.max_steps > 0 else None)
         saved = self.resizer.saved
-        if saved is None or (not self.resizer.is_resized and saved.batching.length != epoch_batches):
+        if saved is None:
             return
+        if not self.resizer.is_resized and saved.batching.length != epoch_batches:
+            return  # the data has changed, so the saved position means nothing
 
         steps_into_epoch = batching.steps_for(position.batches)
         if epoch_batches is None:  # Trainer takes max_steps for the epoch's length, which must hold the remaining steps
@@ -114,17 +118,16 @@ class TrainerResize:
             # zrun's own state is about to overwrite the scheduler. See `_load_scheduler`.
             self.resizer.note_schedulers([trainer.lr_scheduler])
 
-    def correct_skip(self, skip: int, patches: Patches, namespaces: Callable[[], Iterable[Any]]) -> int:
+    def correct_skip(self, skip: int, patches: Patches) -> int:
         """Return the number of batches to skip. Usually that is `skip`, which Trainer has derived from the stub step.
 
-        For a stream, `plan` may have capped the stub step. `skip_first_batches` must then get the full number, in each
-        of the `namespaces` from which the trainer calls it.
+        For a stream, `plan` may have capped the stub step. `skip_first_batches` must then get the full number.
         """
         position = self.resizer.position
         if self.stub_step is None or not 0 < skip < position.batches:
             return skip
         if self._from_checkpoint:
-            for namespace in namespaces():
+            for namespace in namespaces_with("skip_first_batches", self._trainer):
                 patches.around("skip_first_batches", self._skip_to_position, on=namespace)
         return position.batches
 

@@ -116,20 +116,7 @@ class TrainCall:
         trainer = self.trainer
         callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
         callback = next((callback for callback in callbacks if isinstance(callback, ResumingCallback)), None)
-        is_searching = getattr(trainer, "hp_search_backend", None) is not None
-        source = ResumeSource()
-        if is_on("trainer-resume") and self._requested is not False and not is_searching:
-            if self._create_loop is not None:
-                self.loop = self._create_loop(trainer, self._checkpoints, has_callback=callback is not None)
-            if self.loop is not None:
-                stack.callback(self.loop.close)
-            source = choose_source(
-                self._checkpoints,
-                None if self.loop is None else self.loop.managed,
-                trainer.args.world_size,
-                sealed=callback is not None,
-                requested=self._list_requested,
-            )
+        source = self._find_source(stack, has_callback=callback is not None)
         position_folder = None if self.loop is None else self.loop.prepare_load(source.state)
 
         resume = source.checkpoint or self._requested
@@ -144,16 +131,28 @@ class TrainCall:
             return position_folder
 
         if isinstance(resume, str):
-            self._checkpoints.report_omissions(resume)
-            if source.is_of_job or callback is not None:
-                data_position = find_samples(self._checkpoints, resume, trainer.args.world_size)
-                if self.loop is not None:
-                    self.loop.resize.expect_checkpoint(data_position)
-            if current_rank().attempt > 1 and is_on("checkpoint-lookups"):
-                # Failing storage can make a file seem absent, and Trainer would then resume without it. Raise instead.
-                stack.enter_context(strict_lookups.until_first_step(current_rank(), resume))
+            self._prepare_checkpoint(resume, stack, may_be_of_job=source.is_of_job or callback is not None)
         self._resume = resume
         return resume
+
+    def _find_source(self, stack: ExitStack, *, has_callback: bool) -> ResumeSource:
+        """Create the `loop`, and have the ranks agree on zrun's `state`, a `checkpoint` of Trainer's, or neither."""
+        trainer = self.trainer
+        searches_hyperparameters = getattr(trainer, "hp_search_backend", None) is not None
+        if not is_on("trainer-resume") or self._requested is False or searches_hyperparameters:
+            return ResumeSource()
+
+        if self._create_loop is not None:
+            self.loop = self._create_loop(trainer, self._checkpoints, has_callback=has_callback)
+        if self.loop is not None:
+            stack.callback(self.loop.close)
+        return choose_source(
+            self._checkpoints,
+            None if self.loop is None else self.loop.managed,
+            trainer.args.world_size,
+            sealed=has_callback,  # the callback chooses among the checkpoints itself
+            requested=self._list_requested,
+        )
 
     def _list_requested(self) -> list[Candidate]:
         """List the requested checkpoint and the older ones, if it is in the output directory."""
@@ -163,6 +162,18 @@ class TrainCall:
             return []
         limit = checkpoints.to_candidate(Path(self._requested)).step if is_named else math.inf
         return [candidate for candidate in checkpoints.list_checkpoints(output) if candidate.step <= limit]
+
+    def _prepare_checkpoint(self, path: str, stack: ExitStack, *, may_be_of_job: bool) -> None:
+        """Prepare for Trainer's loading of its own checkpoint."""
+        self._checkpoints.report_omissions(path)
+        if may_be_of_job:
+            # The job has recorded its position in samples, which is needed if the global batch has changed.
+            data_position = find_samples(self._checkpoints, path, self.trainer.args.world_size)
+            if self.loop is not None:
+                self.loop.resize.expect_checkpoint(data_position)
+        if current_rank().attempt > 1 and is_on("checkpoint-lookups"):
+            # Failing storage can make a file seem absent, and Trainer would then resume without it. Raise instead.
+            stack.enter_context(strict_lookups.until_first_step(current_rank(), path))
 
     def adapter_checkpoint(self) -> Path | None:
         """Return the checkpoint if it has only an adapter of `add_adapter`, which Trainer saves but cannot load."""
@@ -219,9 +230,9 @@ class TrainCall:
         if Layer.STATE.is_disabled(current_rank().settings.disable_hooks):
             return
         with Guard("tracking of further models", current_rank().warn):
-            from zrun.integrations.hf import loop_state
+            from zrun.integrations.hf import omitted_state
 
-            self._checkpoints.omitted = loop_state.watch_models(trainer)
+            self._checkpoints.omitted = omitted_state.watch_models(trainer)
 
     def saving(self) -> AbstractContextManager[None]:
         """Record the checkpoint that Trainer writes within the block."""
