@@ -83,9 +83,9 @@ class Resumable:
         self._keep = keep
         self._spared: set[Path] = set()
         """The old checkpoints for which the user has been told why they stay."""
-        self._exact = SealedCheckpoints()
-        self._steps = framework_steps_of(self._exact.context)
-        self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
+        self._sealed = SealedCheckpoints()
+        self._steps = framework_steps_of(self._sealed.context)
+        self._guard = Guard("Accelerate step tracking", self._sealed.context.warn)
         self._save_requested = False
         self._at_step_start = True
         self._has_begun = False
@@ -123,17 +123,17 @@ class Resumable:
             while (epochs is None or self.epoch < epochs) and (total is None or self.step < total):
                 yield from self._one_epoch(loader, total)
         finally:
-            self._exact.end()
+            self._sealed.end()
             self._track(lambda steps: steps.on_train_end())
 
     def _track(self, report: Callable[[FrameworkSteps], None]) -> None:
         """Report progress to the watchdog, if the script runs under zrun. An error only ends the reporting."""
-        if self._exact.context.heartbeat is not None and not self._guard.disabled:
+        if self._sealed.context.heartbeat is not None and not self._guard.disabled:
             with self._guard:
                 report(self._steps)
 
     def _one_epoch(self, loader: Any, total: int | None) -> Iterator[Any]:
-        self._exact.begin_epoch(self.epoch, loader)
+        self._sealed.begin_epoch(self.epoch, loader)
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(self.epoch)
         remaining_batches = loader
@@ -156,20 +156,20 @@ class Resumable:
             self._at_step_start = False
             self._track(lambda steps: steps.on_step_begin(self.step + 1))
         # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
-        self._exact.seed_step((self.epoch << 32) + self._batches_done + 1)
+        self._sealed.seed_step((self.epoch << 32) + self._batches_done + 1)
 
     def _end_step(self, loader: Any, total: int | None) -> None:
         self.step += 1
         self._at_step_start = True
         self._track(lambda steps: steps.on_step_end(self.step))
         last = total is not None and self.step >= total
-        requested = not last and self._exact.is_requested()
+        requested = not last and self._sealed.is_requested()
         due = self._every is not None and self.step % self._every == 0
         if requested or due or self._save_requested:
             self._save_requested = False
             self._save_now(loader)
         # If a stop was requested, this raises SystemExit.
-        self._exact.end_step(self.step, last=last)
+        self._sealed.end_step(self.step, last=last)
 
     # Saves
 
@@ -181,21 +181,21 @@ class Resumable:
 
     def _save_now(self, loader: Any) -> None:
         started_at = time.monotonic()
-        exact = self._exact
+        sealed = self._sealed
         folder = self._folder / f"step-{self.step:06d}"
         if self._is_writer() and folder.exists():
             # This step has been saved before. Rename that folder to `unusable-...`, so that the two saves do not mix.
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
-        exact.barrier()
+        sealed.barrier()
         self._accelerator.save_state(str(folder))
 
         is_epoch_done = self._batches_done >= (length_of(loader) or math.inf)
         position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batches_done]
-        exact.saved(folder, self.step, position, writer=self._is_writer(), started_at=started_at)
+        sealed.saved(folder, self.step, position, writer=self._is_writer(), started_at=started_at)
         try:
             self._prune()
         except OSError as error:
-            exact.warn(f"old checkpoints in {self._folder} could not be removed: {error}")
+            sealed.warn(f"old checkpoints in {self._folder} could not be removed: {error}")
 
     def _prune(self) -> None:
         """Delete this job's checksummed checkpoints, except for the newest `keep` and those with added files."""
@@ -214,12 +214,12 @@ class Resumable:
                 shutil.rmtree(path, ignore_errors=True)
             elif path not in self._spared:
                 self._spared.add(path)
-                self._exact.warn(f"{path} is not deleted, because {reason}")
+                self._sealed.warn(f"{path} is not deleted, because {reason}")
 
     # Resume
 
     def _restore(self, loader: Any, total: int | None) -> None:
-        exact = self._exact
+        sealed = self._sealed
         accelerator = self._accelerator
         chosen = self._choose()
         if chosen.path is not None and chosen.seal is not None:
@@ -227,27 +227,27 @@ class Resumable:
             self.step = chosen.step
             self.epoch, self._batches_done = chosen.seal.facts["ranks"][0]
 
-        exact.take_seed(chosen, torch.initial_seed())
+        sealed.take_seed(chosen, torch.initial_seed())
         # Restore what `load_state` omits: DDP's buckets, and then the modules' flags and non-persistent buffers.
-        exact.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
+        sealed.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
         models = accelerator._models  # noqa: SLF001
         optimizers = getattr(accelerator, "_optimizers", ())
-        exact.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
+        sealed.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
 
-        if not exact.derived:
-            exact.warn("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
+        if not sealed.derived:
+            sealed.warn("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
         if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
-            exact.warn(
+            sealed.warn(
                 "an iterable dataset is read again up to the saved position, which is slow, and exact only if the "
                 "dataset is deterministic"
             )
         # Tell the agent from which step and checkpoint this attempt continues.
-        exact.note(chosen, self.step, total)
+        sealed.note(chosen, self.step, total)
         self._track(lambda steps: steps.on_train_begin(self.step, total, Script.PLAIN))
 
     def _choose(self) -> Selection:
-        exact = self._exact
-        settings = exact.context.settings
+        sealed = self._sealed
+        settings = sealed.context.settings
         if settings.resume == "never":
             return Selection(None)
 
@@ -256,10 +256,10 @@ class Resumable:
         source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
         # `choose` takes only this job's checkpoints from its first list, and any job's from the second. Without zrun
         # there is no job, so any checkpoint in the folder will do. A `reader` verifies every byte, not only the sizes.
-        chosen = exact.choose(source, None if job else source, _describe_missing_seal, reader=self._is_writer())
+        chosen = sealed.choose(source, None if job else source, _describe_missing_seal, reader=self._is_writer())
 
         if chosen.path is None and job and not settings.fresh:
-            other_jobs = exact.consensus.broadcast_from_rank_zero(
+            other_jobs = sealed.consensus.broadcast_from_rank_zero(
                 sorted({_job_of(candidate.path) for candidate in candidates} - {""})
             )
             if other_jobs:

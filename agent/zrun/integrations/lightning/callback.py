@@ -42,7 +42,7 @@ class Fit:
 
     def __init__(self, trainer: Any, seed: int, patches: Patches) -> None:
         self.trainer = trainer
-        self.exact = SealedCheckpoints()
+        self._sealed = SealedCheckpoints()
         self._seed = seed
         self._chosen = Selection(None)
         self._call = fit_call.fit_of(trainer)
@@ -59,7 +59,7 @@ class Fit:
 
     def end(self) -> None:
         self._patches.remove()
-        self.exact.end()
+        self._sealed.end()
 
     # Resume
 
@@ -67,10 +67,10 @@ class Fit:
         # `loop` exists if zrun also saves its own state, which must then carry the seed too.
         loop = self._call.loop
         self._chosen = Selection(None) if self._call.own_state else self._choose(checkpoint_path)
-        self.exact.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
+        self._sealed.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
         if loop is not None:
             loop.before_restore = self._track_models
-            loop.facts = {"seed": self.exact.seed}
+            loop.facts = {"seed": self._sealed.seed}
         path = self._chosen.path
         if path is None and is_remote(checkpoint_path):
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
@@ -78,8 +78,8 @@ class Fit:
 
     def _choose(self, argument: Any) -> Selection:
         """Choose among the job's checkpoints and the script's `ckpt_path`, the `argument`. Collective."""
-        argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
-        if self.exact.context.settings.resume == "never" and not argument:
+        argument = self._sealed.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
+        if self._sealed.context.settings.resume == "never" and not argument:
             return Selection(None)
 
         search_folders = checkpoints.search_dirs(self.trainer)
@@ -89,21 +89,26 @@ class Fit:
             newest_first([*checkpoints.list_checkpoints(search_folders), *earlier]), search_folders[0], _HINT
         )
 
-        requested = None
-        if argument and not is_remote(argument):
-            named_path = Path(argument).absolute()
-            folders = checkpoints.checkpoint_dirs(self.trainer)
-            is_in_checkpoint_folder = named_path.resolve().parent in {folder.resolve() for folder in folders}
-            # A path in a checkpoint folder stands for the newest complete checkpoint in those folders.
-            if is_in_checkpoint_folder:
-                candidates = checkpoints.list_checkpoints(folders)
-            else:
-                candidates = [checkpoints.to_candidate(named_path)]
-            requested = CheckpointList(candidates, named_path, "choose another one with fit(ckpt_path=PATH)")
+        requested = self._list_requested(argument)
         # A `reader` verifies every byte, and the other ranks only the sizes.
-        return self.exact.choose(
+        return self._sealed.choose(
             job_checkpoints, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero
         )
+
+    def _list_requested(self, argument: str | None) -> CheckpointList | None:
+        """Return the local checkpoints that the script's `ckpt_path` may mean."""
+        if not argument or is_remote(argument):
+            return None
+
+        named_path = Path(argument).absolute()
+        folders = checkpoints.checkpoint_dirs(self.trainer)
+        is_in_checkpoint_folder = named_path.resolve().parent in {folder.resolve() for folder in folders}
+        # A path in a checkpoint folder stands for the newest complete checkpoint in those folders.
+        if is_in_checkpoint_folder:
+            candidates = checkpoints.list_checkpoints(folders)
+        else:
+            candidates = [checkpoints.to_candidate(named_path)]
+        return CheckpointList(candidates, named_path, "choose another one with fit(ckpt_path=PATH)")
 
     # Data position
 
@@ -114,23 +119,25 @@ class Fit:
         """Restore the data position. Lightning restarts a stateless loader, in epoch 0's order if it has workers."""
         loop = self.trainer.fit_loop
         is_first_call = loop._combined_loader is None  # noqa: SLF001
-        self.exact.begin_epoch(self._epoch())
+        self._sealed.begin_epoch(self._epoch())
         result = original(*args, **kwargs)
 
         batches_done = self._batches_done()
         fetcher = loop._data_fetcher  # noqa: SLF001
-        if not is_first_call or fetcher is None or not (batches_done or self._epoch()):
+        if not is_first_call or fetcher is None:
+            return result
+        if batches_done == 0 and self._epoch() == 0:  # the training begins
             return result
 
         loaders = loop._combined_loader.flattened  # noqa: SLF001
         for text in _resume_warnings(loaders, batches_done):
-            self.exact.warn(text)
+            self._sealed.warn(text)
         if not all(map(has_state_dict, loaders)):
             # Create the iterator again, in this epoch's order. Within `skipping`, it passes over the trained batches.
             loop._combined_loader.reset()  # noqa: SLF001
             checkpoints.set_sampler_epoch(loaders, self._epoch())
-            self.exact.begin_epoch(self._epoch())
-            with self.exact.skipping(batches_done):
+            self._sealed.begin_epoch(self._epoch())
+            with self._sealed.skipping(batches_done):
                 iter(fetcher)
         return result
 
@@ -144,20 +151,20 @@ class Fit:
 
     def _begin_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Seed before and after creating the iterator, to match a resumed epoch, whose iterator already exists."""
-        self.exact.begin_epoch(self._epoch())
+        self._sealed.begin_epoch(self._epoch())
         result = original(*args, **kwargs)
-        self.exact.begin_epoch(self._epoch())
+        self._sealed.begin_epoch(self._epoch())
         return result
 
     # Steps
 
     def train_begins(self) -> None:
         trainer = self.trainer
-        exact = self.exact
+        sealed = self._sealed
         # Restore DDP's buckets. `note` then tells the agent from which step and checkpoint this attempt continues.
-        exact.begin(self._chosen, ddp_of(trainer.strategy.model))
+        sealed.begin(self._chosen, ddp_of(trainer.strategy.model))
         if not self._call.own_state:
-            exact.note(self._chosen, trainer.global_step, None)
+            sealed.note(self._chosen, trainer.global_step, None)
 
     def _on_run_start(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Start tracking the model after all `on_train_start` hooks, which may freeze modules."""
@@ -168,21 +175,21 @@ class Fit:
     def _track_models(self) -> None:
         if not self._tracking:
             self._tracking = True
-            self.exact.track_models(self._chosen, lambda: [fit_call.model_changes(self.trainer)])
+            self._sealed.track_models(self._chosen, lambda: [fit_call.model_changes(self.trainer)])
 
     def batch_begins(self, index: int) -> None:
         self._step_before_batch = self.trainer.global_step
         # The epoch goes into the high bits, so that each batch of each epoch has its own seed.
-        self.exact.seed_step((self._epoch() << 32) + index + 1)
+        self._sealed.seed_step((self._epoch() << 32) + index + 1)
 
     def batch_ends(self) -> None:
         trainer = self.trainer
         if trainer.global_step in {self._step_before_batch, trainer.max_steps}:
             return  # gradient accumulation, or the last step, which needs no stop
-        if self.exact.is_requested():
-            self.exact.save_for_request(SealedSaves(trainer), trainer.global_step)
+        if self._sealed.is_requested():
+            self._sealed.save_for_request(SealedSaves(trainer), trainer.global_step)
         # If a stop was requested, this may raise SystemExit.
-        self.exact.end_step(trainer.global_step)
+        self._sealed.end_step(trainer.global_step)
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
@@ -198,7 +205,7 @@ class Fit:
 
     def _seal(self, path: Path, started_at: float) -> None:
         writes_seal = self.trainer.is_global_zero
-        self.exact.saved(path, self.trainer.global_step, writer=writes_seal, started_at=started_at)
+        self._sealed.saved(path, self.trainer.global_step, writer=writes_seal, started_at=started_at)
         if writes_seal:
             # Lightning's rotation deletes a checkpoint, but not the files that zrun has put beside it.
             seal.remove_orphans(path.parent)

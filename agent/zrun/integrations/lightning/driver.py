@@ -126,23 +126,7 @@ def _find_obstacle(trainer: Any) -> str | None:
 
 
 class ManagedLoop:
-    """Follows the position of one call of `fit`, and returns to it after a restart. The methods run in this order:
-
-        resume_at             if zrun's state was chosen for a resume
-        load, load_training   while Lightning loads its own checkpoint, if any
-        run, restore          before the first epoch
-        begin_epoch           at the start of each epoch
-        advance               for each batch
-        framework_saves       at each checkpoint of Lightning's
-        end, close            after the last step
-
-    Three objects hold the loop's state. Loading only hands it to them, and this class applies it later:
-
-        _state        Lightning's counters and logged values    in `_restore_loop`, and again in `_return_to_safe_point`
-        _hook_state   attributes of the module and callbacks    likewise, and a `final` time after the data's replay
-        data          the position in the loaders               in `_return_to_safe_point`
-
-    `_resize` moves the counters and the last step if the global batch has changed since the save.
+    """Follows the position of one call of `fit`, and returns to it after a restart.
 
     The methods with an `original` are hooks, which get Lightning's call, ready to be made. fit_call.py calls the rest.
     `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
@@ -164,15 +148,17 @@ class ManagedLoop:
 
         self._has_callback = has_callback
         self._state = LoopState(trainer)
+        """Saves Lightning's counters and logged values."""
         self._resize = FitResize(trainer, self.data)
+        """Moves the counters and the last step if the global batch has changed since the save."""
         self._files = files
         files.locate = self._resize.record
         self._hook_state: HookState
-        """It is set once the saving has started."""
+        """Saves the attributes of the module and the callbacks. It is set once the saving has started."""
         self._loaded_attributes = LoadedAttributes()
 
-        self._saved: Saved | None = None
-        """Set only during a resume from zrun's state: the position to return to, until the loop is back there."""
+        self._pending_resume: Saved | None = None
+        """The position in zrun's state from which this call resumes, until the loop is back there."""
         self._is_real_training = False
         """Lightning has begun the real training, as opposed to a tuner's trials."""
         self._started = False
@@ -188,29 +174,22 @@ class ManagedLoop:
         A pending restore must happen or fail, because Lightning has loaded nothing. And a resumed position may have to
         be adapted to another global batch.
         """
-        return self.managed.active or self._saved is not None or self._resize.resizer.saved is not None
+        return self.managed.active or self._pending_resume is not None or self._resize.resizer.saved is not None
+
+    # Before the first step
 
     def resume_at(self, saved: Saved) -> None:
         """Have the loop return to the `saved` position."""
-        self._saved = saved
+        self._pending_resume = saved
         self.facts = saved.position["facts"]
         self._resize.resizer.load(saved.position.get("samples"), saved.step)
         # Hold back the report that the training has begun, until its step is restored.
         progress.restoring.add(id(self.trainer))
 
-    def close(self) -> None:
-        _running.remove(self)
-        progress.restoring.discard(id(self.trainer))
-        self._resize.close()
-        self.data.end_pass()
-        self.managed.close()
-
-    # Before the first step
-
     def load(self, original: Callable[[], Any]) -> Any:
         """Note which attributes the script's load hooks set while Lightning loads a part of its own checkpoint."""
         trainer = self.trainer
-        if self._saved is not None or self._started or trainer.ckpt_path is None:
+        if self._pending_resume is not None or self._started or trainer.ckpt_path is None:
             return original()
         saved_elsewhere = [trainer.lightning_module]
         with self._loaded_attributes.watching(
@@ -221,7 +200,7 @@ class ManagedLoop:
     def load_training(self, original: Callable[[], Any]) -> Any:
         """Lightning is about to load the optimizers, the schedulers and the counters of its checkpoint, if any."""
         path = self.trainer.ckpt_path
-        if self._saved is None and path is not None:
+        if self._pending_resume is None and path is not None:
             self._resize.expect_checkpoint(find_samples(self._files, str(path), self.trainer.world_size))
             self._resize.note_schedulers()
         return original()
@@ -239,31 +218,40 @@ class ManagedLoop:
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
-        trainer = self.trainer
         if not (self._is_real_training and self.is_needed):
             return
-
-        if self._saved is not None and self.before_restore is not None:
-            self.before_restore()
-        if self._saved is not None:
-            self._resize.note_schedulers()
-        # The adapter has Lightning write a checkpoint on request. `start` loads the state into the parts of `_collect`.
-        make_adapter = None if self._has_callback else partial(LightningSaves, trainer)
-        self.managed.start(self._collect, trainer.global_step, make_adapter)
-
-        if self._saved is not None:
-            with self.managed.restoring():
-                self._resize.plan()
-                self._restore_loop(finished=self._saved.position["finished"])
-            progress.restoring.discard(id(trainer))
-            progress.report_training(trainer)
+        if self._pending_resume is None:
+            self._begin_without_state()
         else:
-            with self.managed.guard:
-                self._resize.begin()
-                # A change of the global batch has moved the last step, so report the new total.
-                if self._resize.resizer.position.shift:
-                    progress.report_training(trainer)
+            self._begin_from_state(self._pending_resume)
         self._started = True
+
+    def _begin_without_state(self) -> None:
+        """Begin at step 0, or after the step of the checkpoint that Lightning has loaded."""
+        self._start_managed_training()
+        with self.managed.guard:
+            self._resize.begin()
+            # A change of the global batch has moved the last step, so report the new total.
+            if self._resize.resizer.position.shift:
+                progress.report_training(self.trainer)
+
+    def _begin_from_state(self, saved: Saved) -> None:
+        if self.before_restore is not None:
+            self.before_restore()
+        self._resize.note_schedulers()
+        self._start_managed_training()
+
+        with self.managed.restoring():
+            self._resize.plan()
+            self._restore_loop(finished=saved.position["finished"])
+        progress.restoring.discard(id(self.trainer))
+        progress.report_training(self.trainer)
+
+    def _start_managed_training(self) -> None:
+        """Load any saved state into the parts of `_collect`. The loop's own parts only keep it, to apply it later."""
+        # The adapter has Lightning write a checkpoint on request.
+        make_adapter = None if self._has_callback else partial(LightningSaves, self.trainer)
+        self.managed.start(self._collect, self.trainer.global_step, make_adapter)
 
     def _collect(self) -> TrainingParts:
         trainer = self.trainer
@@ -292,7 +280,7 @@ class ManagedLoop:
         self._state.restore_metrics()
         self._hook_state.restore(final=finished, finished=finished)
         if finished:
-            self._saved = None
+            self._pending_resume = None
             self._resize.begin()
             self.managed.verify()
             self.managed.restore_generators()
@@ -305,7 +293,7 @@ class ManagedLoop:
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         """Run the hooks at an epoch's start. In the resumed epoch, undo what they do to the restored state."""
         self._resize.resizer.begin_epoch(self.trainer.current_epoch)
-        if self._saved is None or not self._started:
+        if self._pending_resume is None or not self._started:
             return original()
         self.trainer.fit_loop.setup_data()
         with self.managed.restoring(), undone(self.trainer), _reporting_errors():
@@ -321,7 +309,7 @@ class ManagedLoop:
             if managed.active:
                 self._hook_state.attribute_state.epoch_began()
 
-        if self._saved is not None:
+        if self._pending_resume is not None:
             self._return_to_safe_point()
         elif self._resize.from_checkpoint and managed.active and not self._resize.resizer.is_resized:
             self.data.seek_from_checkpoint(seeded=self._has_callback)
@@ -337,7 +325,7 @@ class ManagedLoop:
 
     def _return_to_safe_point(self) -> None:
         """Complete the resume. The state is applied again, because the start of the epoch has changed it."""
-        self._saved = None
+        self._pending_resume = None
         with self.managed.restoring():
             self._state.restore_counters()
             self._state.restore_metrics()
@@ -355,6 +343,10 @@ class ManagedLoop:
         """Return the position, and whether Lightning has written a checkpoint of this step."""
         return self._position(finished=False), self.trainer.global_step == self._framework_saved_step
 
+    def _position(self, *, finished: bool) -> dict[str, Any]:
+        position = {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
+        return position | {"samples": self._resize.record()}
+
     def framework_saves(self) -> None:
         """Note that Lightning writes a checkpoint of the current step."""
         self._framework_saved_step = self.trainer.global_step
@@ -362,19 +354,25 @@ class ManagedLoop:
             if self._started and self.managed.active:
                 self.data.keep_for_checkpoint()
 
+    # After the last step
+
     def end(self, original: Callable[[], Any]) -> Any:
         """Take the last snapshot before `on_train_end`, which may replace the weights."""
         if self._started:
             with self.managed.guard:
                 framework_steps_of(current_rank()).on_loop_left()
                 # A script's signal handler may have set should_stop, and a resume must then go on.
-                if not (self.managed.interrupted() and self.trainer.should_stop):
+                was_cut_short = self.managed.interrupted() and self.trainer.should_stop
+                if not was_cut_short:
                     self.managed.finish(self.trainer.global_step, self._position(finished=True))
         return original()
 
-    def _position(self, *, finished: bool) -> dict[str, Any]:
-        position = {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
-        return position | {"samples": self._resize.record()}
+    def close(self) -> None:
+        _running.remove(self)
+        progress.restoring.discard(id(self.trainer))
+        self._resize.close()
+        self.data.end_pass()
+        self.managed.close()
 
 
 @contextmanager

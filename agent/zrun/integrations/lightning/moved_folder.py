@@ -28,29 +28,22 @@ def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, 
         return state
 
     kept_paths = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
-    makes_links = trainer.is_global_zero and not (is_remote(old_folder) or is_remote(new_folder))
-    new_paths = trainer.strategy.broadcast(
-        {path: _link(path, str(old_folder), str(new_folder)) for path in kept_paths} if makes_links else {}
-    )
+    new_paths: dict[str, str] = {}
+    if trainer.is_global_zero and not is_remote(old_folder) and not is_remote(new_folder):
+        new_paths = {path: _link(path, str(old_folder), str(new_folder)) for path in kept_paths}
+    new_paths = trainer.strategy.broadcast(new_paths)
 
-    return (
-        state
-        | {key: new_paths.get(state[key], state[key]) for key in _PATHS if key in state}
-        | {
-            "best_k_models": {
-                new_paths.get(path, path): score for path, score in state.get("best_k_models", {}).items()
-            }
-        }
-        | {"dirpath": new_folder}
-    )
+    named_paths = {key: new_paths.get(state[key], state[key]) for key in _PATHS if key in state}
+    scores = {new_paths.get(path, path): score for path, score in state.get("best_k_models", {}).items()}
+    return state | named_paths | {"best_k_models": scores, "dirpath": new_folder}
 
 
 def _link(path: str, old_folder: str, new_folder: str) -> str:
-    """Return the checkpoint's path from now on. Its seal and rank files come along."""
+    """Return the checkpoint's path from now on. The hidden files that zrun keeps beside it come along."""
     with suppress(OSError, ValueError):
         source = Path(path)
         target = Path(new_folder) / source.relative_to(old_folder)
-        source.lstat()
+        source.lstat()  # raises if it is gone
         target.parent.mkdir(parents=True, exist_ok=True)
         for entry in (source, *source.parent.glob(f".{glob.escape(source.name)}.zrun-*")):
             if entry.is_dir() and not entry.is_symlink():

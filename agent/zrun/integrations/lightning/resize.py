@@ -61,8 +61,8 @@ class FitResize:
         """How much zrun has added to the script's `max_steps`. It may be negative."""
         self._planned_steps: int | None = None
         """The length of the training as the script computes it, without the shift. None if it has no end."""
-        self._epoch = -1
-        """The epoch of the last batch, or -1 before the first batch."""
+        self._epoch: int | None = None
+        """The epoch of the last batch, or None before the first batch."""
         self._step_before_batch = 0
         """The step before that batch."""
         self._described_for: tuple[Any, ...] = ()
@@ -145,15 +145,7 @@ class FitResize:
             vars(counters)[name] += difference
 
     def before_read(self, *, has_callback: bool) -> None:
-        """Note where the loop is. Before the first batch after Lightning's own checkpoint, also move the loader.
-
-        That checkpoint restores the counters, but its loader begins the epoch again. The first case that fits applies:
-
-            the size has changed, or the order is rotated    restart the loader at the position
-            the trainer `has_callback`                       do nothing, because zrun's ZrunCallback skips the batches
-            an epoch begins, or an old resize left a shift   restart the loader at the position
-            otherwise                                        do nothing, as without zrun
-        """
+        """Note where the loop is. Before the first batch after Lightning's own checkpoint, also move the loader."""
         trainer = self._trainer
         self._epoch = trainer.current_epoch
         self._step_before_batch = trainer.global_step
@@ -161,16 +153,25 @@ class FitResize:
             return
         self.from_checkpoint = False
 
-        position = self.resizer.position
-        has_moved = self.resizer.is_resized or position.offset
-        if has_callback and not has_moved:
+        if not self._needs_loader_restart(has_callback=has_callback):
             return
-        if position.batches and not (has_moved or position.shift):
-            return  # the script's dataset may find its place by itself
 
+        position = self.resizer.position
         batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
         if (self._epoch, batches) == (position.epoch, position.batches) and self._can_move_loader():
             self._data.restart_at(batches)
+
+    def _needs_loader_restart(self, *, has_callback: bool) -> bool:
+        """Return whether to move the loader, which begins its epoch again after Lightning's own checkpoint."""
+        position = self.resizer.position
+        if self.resizer.is_resized or position.offset:
+            return True  # only zrun knows the new place, and the rotated order
+        if has_callback:
+            return False  # ZrunCallback skips the batches
+        if position.shift:
+            return True  # an earlier attempt was resized
+        # Within an epoch, do as without zrun, because the script's dataset may find its place by itself.
+        return position.batches == 0
 
     def record(self) -> dict[str, Any] | None:
         """Return the position for a save of this moment, which may be inside any hook."""
@@ -178,7 +179,7 @@ class FitResize:
         # A batch adds a step per optimizer. More steps mean that zrun has given up saving its own state, after which
         # driver.py no longer calls `before_read`.
         has_missed_reads = trainer.global_step > self._step_before_batch + len(trainer.optimizers)
-        if self._epoch < 0 or has_missed_reads:
+        if self._epoch is None or has_missed_reads:
             return None
         epoch_and_accumulation = (self._epoch, trainer.accumulate_grad_batches)
         # The loader or the accumulation may change between epochs, and the resizer must count with the present ones.
@@ -191,7 +192,7 @@ class FitResize:
             record = self.resizer.record(self._epoch + 1, 0)
         else:
             record = self.resizer.record(self._epoch, batch_progress.current.processed)
-        return record and record | {"step": trainer.global_step}
+        return None if record is None else record | {"step": trainer.global_step}
 
     def close(self) -> None:
         progress.resized_totals.pop(id(self._trainer), None)

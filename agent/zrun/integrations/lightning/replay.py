@@ -1,0 +1,139 @@
+"""Returns the loaders of a resumed Lightning fit to the saved batch of an epoch.
+
+Lightning reads the loaders through its *fetcher*, which may be one batch ahead. zrun's `EpochReader` has saved the
+state of the loaders, and does the skipping. After a save at batch 100:
+
+1. The reader sets the workers and the generators as at the epoch's start.
+2. It moves a stream past batch 97, if the stream has a state. A map-style loader skips those batches by index.
+3. It reads the rest through the fetcher, and compares batch 100 with the saved digest.
+4. The fetcher gets its saved count back, because it has not seen the skipped batches.
+"""
+
+# ruff: noqa: SLF001
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import repeat
+from typing import Any, Final
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.state.components import rng
+from zrun.state.loaders.loader_workers import undescribed
+from zrun.state.loaders.reading import EpochReader
+from zrun.watch.rank.context import current_rank
+
+_ALWAYS_REREAD: Final = 3
+"""EpochReader reads this many batches before the saved position again, so it can skip only if more were trained."""
+_DEFAULT_EPOCHS: Final = 1000
+"""Lightning sets this limit if the script sets none."""
+
+
+@dataclass
+class ReplayTarget:
+    """The position to return to."""
+
+    reader_state: dict[str, Any]
+    generators_at_first_read: dict[str, Any] | None
+    fetcher_counters: list[Any] | None
+    """The fetcher's `fetched` and `done`."""
+    legacy_loader_states: dict[str, Any] | None
+    """Releases up to 0.5.0 saved the states of the "loaders", and the batches that the fetcher had read "ahead"."""
+    moved_to: int | None = None
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> "ReplayTarget":
+        """Read what `DataPosition.state_dict` has returned, in any release."""
+        if "validation_workers" in state:  # the reader now saves these itself
+            running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
+            state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
+        return cls(state["reader"], state["at_first_read"], state["fetched"], state.get("own"))
+
+    def move_to(self, batches: int) -> None:
+        """Aim at another batch than the saved one, because the epoch has another length now."""
+        self.moved_to = batches
+        self.fetcher_counters = None
+        self.legacy_loader_states = None
+
+
+class FetcherReplay:
+    """One return to the `target`, with a new `reader`. `seeded` says that ZrunCallback seeds each read."""
+
+    def __init__(self, trainer: Any, reader: EpochReader, target: ReplayTarget, *, seeded: bool) -> None:
+        self._trainer = trainer
+        self._fetcher = trainer.fit_loop._data_fetcher
+        self._loaders = list(trainer.fit_loop._combined_loader.flattened)
+        self._reader = reader
+        self._target = target
+        self._seeded = seeded
+
+    def return_to_epoch_start(self) -> None:
+        self._reader.load_state_dict(self._target.reader_state)
+        if self._target.moved_to is not None:
+            self._reader.move_to(self._target.moved_to)
+        self._reader.prepare(self._trainer.current_epoch, seeded=self._seeded)
+        self._reader.begin_epoch()
+
+    def advance_to_batch(self) -> None:
+        target = self._target
+        batches = target.reader_state["batches"] if target.moved_to is None else target.moved_to
+        if target.legacy_loader_states is None:
+            self._skip(batches)
+        else:
+            self._load_legacy_states(target.legacy_loader_states, batches)
+
+        fetcher = self._fetcher
+        if target.fetcher_counters:
+            fetcher.fetched, fetcher.done = target.fetcher_counters
+        else:  # the position has moved; the fetcher also counts the batches that it has read ahead
+            fetcher.fetched = self._reader.batches + len(fetcher.batches)
+            fetcher.done = False
+
+    def _skip(self, batches: int) -> None:
+        self._reader.seek()
+        if self._can_skip_by_index() and batches > _ALWAYS_REREAD:
+            self._reader.replay(self._lazy_batches(), by_index=True)
+        else:
+            # The reader may give up on a stream that has another order now. If it does so after 10 of 100 batches, the
+            # stream lasts 90 batches longer, which must not lengthen the training.
+            self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
+
+    def _can_skip_by_index(self) -> bool:
+        """Return whether there is one plain loader of a map-style dataset, whose sampler can skip without reading."""
+        loader, *others = self._loaders
+        if others or not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+            return False
+        if type(loader) is DataLoader:
+            return True
+        # A subclass must iterate as DataLoader does, and the reader must have its workers' states at the target.
+        return type(loader).__iter__ is DataLoader.__iter__ and self._reader.knows_workers
+
+    def _ends_with_stream(self) -> bool:
+        """Return whether the training lasts for a number of whole passes over the stream."""
+        trainer = self._trainer
+        has_step_limit = trainer.max_steps != -1 or trainer.fit_loop.max_batches != float("inf")
+        has_epoch_limit = trainer.max_epochs not in (-1, _DEFAULT_EPOCHS)
+        return has_epoch_limit and not has_step_limit
+
+    def _batches(self) -> Iterator[Any]:
+        """Start the epoch now, and return its batches without their indices."""
+        fetcher = iter(self._fetcher)
+        if self._target.generators_at_first_read is not None and not self._reader.batches:
+            rng.apply(self._target.generators_at_first_read)  # a sampler may shuffle only at that read
+        # A `for` loop over the fetcher would call `iter` again, and so start the epoch twice. Hence `map(next, ...)`.
+        return (batch for batch, *_ in map(next, repeat(fetcher)))
+
+    def _lazy_batches(self) -> Iterator[Any]:
+        """Like `_batches`, but start the epoch at the first read: the reader's skipping is in force only then."""
+        yield from self._batches()
+
+    def _load_legacy_states(self, states: dict[str, Any], batches: int) -> None:
+        has_workers = any(getattr(loader, "num_workers", 0) for loader in self._loaders)
+        if batches and has_workers and not self._seeded and self._trainer.is_global_zero:
+            current_rank().warn("a loader with state_dict() does not restore the random numbers that its workers draw")
+
+        self._reader.cursor.load_unchecked(states["loaders"], batches + len(states["ahead"]))
+        iter(self._fetcher)
+        self._fetcher.batches[:0] = states["ahead"]
+        self._reader.forget()
+        self._reader.batches = batches
