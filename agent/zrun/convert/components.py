@@ -55,57 +55,30 @@ def find(source: Any, mapping: Mapping[str, str], *, only_model: bool) -> Compon
 
     `mapping` has the user's choice of key for some components. Raises UsageError.
     """
-    nodes = dict(_walk(source, ()))
-    known_keys = ", ".join([key for key in nodes if key != ROOT][:20]) or "none"
-    for name, key in mapping.items():
-        if not _COMPONENT_NAME.fullmatch(name):
-            hint = "use model, optimizer, scheduler, scaler, extra:NAME, or model:NAME for one of several"
-            raise UsageError(f"--map: {name!r} is not a component of a Session", hint)
-        if key not in nodes:
-            raise UsageError(f"--map: the source has no key {key!r}", f"its keys are: {known_keys}")
-        kind = _kind(name)
-        if kind in ("model", "optimizer") and classify(nodes[key]) != kind:
-            raise UsageError(
-                f"--map: {key!r} is not the state dict of the {kind}", f"the source's keys are: {known_keys}"
-            )
+    values_by_key = dict(_walk(source, ()))
+    _check_mapping(mapping, values_by_key)
 
     # A key such as `model:critic` is a name already.
-    keys = {key: key for key in nodes if ":" in key and _COMPONENT_NAME.fullmatch(key) and key not in mapping.values()}
+    keys = {
+        key: key
+        for key in values_by_key
+        if ":" in key and _COMPONENT_NAME.fullmatch(key) and key not in mapping.values()
+    }
     keys |= mapping
     kinds = ["model"] if only_model else ["model", "optimizer", "scheduler", "scaler"]
     for kind in kinds:
-        if kind in map(_kind, keys):
-            continue
-        candidates = [key for key, value in nodes.items() if classify(value) == kind and not _overlaps(key, keys)]
-        # Prefer a key with a usual name, such as `model` over `ema`.
-        candidates = [key for key in candidates if key.rpartition(".")[2] in _MODEL_KEYS] or candidates
-        if len(candidates) > 1:
-            raise UsageError(
-                f"several keys may be the {kind}: {', '.join(candidates)}", f"choose with --map {kind}=KEY"
-            )
-        if candidates:
-            keys[kind] = candidates[0]
+        if kind not in map(_kind, keys) and (key := _recognize(kind, values_by_key, keys)) is not None:
+            keys[kind] = key
     if "model" not in map(_kind, keys):
-        raise UsageError("the source has no state dict of a model", f"its keys are: {known_keys}")
-    keys = {name: key for name, key in keys.items() if not only_model or _kind(name) == "model"}
+        raise UsageError("the source has no state dict of a model", f"its keys are: {_list_keys(values_by_key)}")
+    if only_model:
+        keys = {name: key for name, key in keys.items() if _kind(name) == "model"}
 
     # Whatever belongs to no component is a step counter, or is reported as left out.
-    unused = [key for key in nodes if key != ROOT and not _overlaps(key, keys)]
-    # Keep `args`, but not the keys inside it, such as `args.lr`.
-    outermost = [key for key in unused if key.rpartition(".")[0] not in unused]
-    steps = {key: nodes[key] for key in outermost if key.rpartition(".")[2] in _STEP_KEYS and type(nodes[key]) is int}
-    steps = {} if only_model else steps
-    left_out = [key for key in outermost if key not in steps]
-    return Components({name: nodes[key] for name, key in keys.items()}, keys, steps, left_out)
-
-
-def _kind(name: str) -> str:
-    return name.partition(":")[0]
-
-
-def _overlaps(key: str, taken: Mapping[str, str]) -> bool:
-    """Return whether `key` is one of the keys that are taken, lies inside one, or contains one."""
-    return any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in taken.values())
+    unused = {key: values_by_key[key] for key in _unused_keys(values_by_key, keys)}
+    steps = {} if only_model else {key: value for key, value in unused.items() if _is_step_counter(key, value)}
+    left_out = [key for key in unused if key not in steps]
+    return Components({name: values_by_key[key] for name, key in keys.items()}, keys, steps, left_out)
 
 
 def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
@@ -119,3 +92,52 @@ def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Mapping):
         for key, child in value.items():
             yield from _walk(child, (*path, str(key)))
+
+
+def _check_mapping(mapping: Mapping[str, str], values_by_key: Mapping[str, Any]) -> None:
+    known_keys = _list_keys(values_by_key)
+    for name, key in mapping.items():
+        if not _COMPONENT_NAME.fullmatch(name):
+            hint = "use model, optimizer, scheduler, scaler, extra:NAME, or model:NAME for one of several"
+            raise UsageError(f"--map: {name!r} is not a component of a Session", hint)
+        if key not in values_by_key:
+            raise UsageError(f"--map: the source has no key {key!r}", f"its keys are: {known_keys}")
+        kind = _kind(name)
+        if kind in ("model", "optimizer") and classify(values_by_key[key]) != kind:
+            raise UsageError(
+                f"--map: {key!r} is not the state dict of the {kind}", f"the source's keys are: {known_keys}"
+            )
+
+
+def _recognize(kind: str, values_by_key: Mapping[str, Any], taken: Mapping[str, str]) -> str | None:
+    """Return the free key that has a state dict of this kind, or None. Raises UsageError if there are several."""
+    candidates = [key for key, value in values_by_key.items() if classify(value) == kind and not _overlaps(key, taken)]
+    # Prefer a key with a usual name, such as `model` over `ema`.
+    if usual_keys := [key for key in candidates if key.rpartition(".")[2] in _MODEL_KEYS]:
+        candidates = usual_keys
+    if len(candidates) > 1:
+        raise UsageError(f"several keys may be the {kind}: {', '.join(candidates)}", f"choose with --map {kind}=KEY")
+    return candidates[0] if candidates else None
+
+
+def _unused_keys(values_by_key: Mapping[str, Any], taken: Mapping[str, str]) -> list[str]:
+    """Return the outermost keys that belong to no component: `args`, but not `args.lr`."""
+    unused = [key for key in values_by_key if key != ROOT and not _overlaps(key, taken)]
+    return [key for key in unused if key.rpartition(".")[0] not in unused]
+
+
+def _is_step_counter(key: str, value: Any) -> bool:
+    return key.rpartition(".")[2] in _STEP_KEYS and type(value) is int
+
+
+def _list_keys(values_by_key: Mapping[str, Any]) -> str:
+    return ", ".join([key for key in values_by_key if key != ROOT][:20]) or "none"
+
+
+def _kind(name: str) -> str:
+    return name.partition(":")[0]
+
+
+def _overlaps(key: str, taken: Mapping[str, str]) -> bool:
+    """Return whether `key` is one of the keys that are taken, lies inside one, or contains one."""
+    return any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in taken.values())

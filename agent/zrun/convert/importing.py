@@ -16,6 +16,7 @@ A checkpoint of zrun's has `tensors`, in safetensors files, and JSON `values`, i
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +58,13 @@ def import_checkpoint(
     """Write the new checkpoint directory `target`. Raises ZrunError or OSError, and then creates nothing."""
     require_new(target)
     contents = components.find(sources.read(source, only_model=only_model), mapping or {}, only_model=only_model)
-    step = _infer_step(contents) if step is None else step
+    left_out = list(contents.left_out)
+    has_training_state = any(component.startswith(("optimizer", "scheduler")) for component in contents.states)
+    if step is None and has_training_state:
+        step = _completed_step(contents)
+    elif step is None:  # weights alone start a new run, so the source's step counters go unused
+        step = 0
+        left_out.extend(contents.steps)
 
     tensors: dict[str, torch.Tensor] = {}
     # `progress` is zrun's own state of a job, which is empty for an import.
@@ -77,15 +84,11 @@ def import_checkpoint(
             raise CheckpointError(f"{name} is sharded, sparse or without data", "import a full state dict, or use DCP")
     with new_directory(target, sum(tensor.nbytes for tensor in tensors.values())) as unfinished:
         _write(unfinished / folder_name(step), step, tensors, values)
-    return Imported(step, str(target.absolute() / folder_name(step)), contents.keys, len(tensors), contents.left_out)
+    return Imported(step, str(target.absolute() / folder_name(step)), contents.keys, len(tensors), left_out)
 
 
-def _infer_step(contents: components.Components) -> int:
-    """Return the step to continue after. Without an optimizer or a scheduler, the import starts a new run at 0."""
-    if not any(component.startswith(("optimizer", "scheduler")) for component in contents.states):
-        # The source's step counters go unused, so report them as left out.
-        contents.left_out.extend(contents.steps)
-        return 0
+def _completed_step(contents: components.Components) -> int:
+    """Return the step on which the source's counters agree. Raises UsageError."""
     steps = set(contents.steps.values())
     if len(steps) != 1 or min(steps) < 0:
         raise UsageError(
@@ -125,9 +128,10 @@ def _add_optimizer(
     }
 
     unclaimed_states = dict(state.get("state", {}))
-    for key in (key for group in parameters_by_group for key in group if key in unclaimed_states):
-        name = f"{component}/state/{key}"
-        values[name] = encode(unclaimed_states.pop(key), name, tensors)
+    for key in chain.from_iterable(parameters_by_group):
+        if key in unclaimed_states:
+            name = f"{component}/state/{key}"
+            values[name] = encode(unclaimed_states.pop(key), name, tensors)
     if unknown := [*unclaimed_states, *state.keys() - {"state", "param_groups"}]:
         raise CheckpointError(
             f"{component} has state that belongs to none of its parameters: {unknown[0]}",

@@ -41,8 +41,8 @@ class NotPortableError(CheckpointError):
 class StateDicts:
     """Sorts a checkpoint's components into `models`, `optimizers` and `others`, and rebuilds each on request.
 
-    The tensors of models and optimizers are placeholders; see zrun.convert.lazy. Whatever the user should know about
-    the rebuilt state dicts is collected in `warnings`.
+    The tensors of models and optimizers are placeholders, which read their data on demand. Whatever the user should
+    know about the rebuilt state dicts is collected in `warnings`.
     """
 
     def __init__(self, source: CheckpointReader) -> None:
@@ -56,7 +56,7 @@ class StateDicts:
         self.frozen_warnings: list[str] = []
         """Warnings about frozen tensors that were not found. An adapter's export does not need those tensors."""
 
-        components = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
+        components = [key for key in self._values if "/" not in key and "#" not in key and key != "progress"]
         models_and_optimizers = [
             key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
         ]
@@ -71,10 +71,26 @@ class StateDicts:
 
     def info(self, component: str) -> dict[str, Any]:
         """Return a model's description, with its Transformers config, its shared modules and its wrapper's prefix."""
-        return dict(self._values.get(info_key(self.stages.get(component, [component])[0]), {}))
+        first_stage = self.stages.get(component, [component])[0]
+        return dict(self._values.get(info_key(first_stage), {}))
 
     def is_model(self, component: str) -> bool:
         return component in self.stages or component in self.models
+
+    def _placeholder(self, name: str) -> torch.Tensor:
+        source = self._source
+        return defer(source.shape(name), source.dtype(name), partial(source.whole, name))
+
+    def _values_of_ranks(self, key: str) -> list[Any]:
+        """Return the common value of `key`, followed by those of the ranks that have their own."""
+        return [values[key] for values in (self._values, *self._overrides) if key in values]
+
+    def _differs_between_ranks(self, component: str) -> bool:
+        return len(self._values_of_ranks(component)) > 1 or any(
+            name.startswith(f"{component}/") for name in self._per_rank_names
+        )
+
+    # Models
 
     def model(self, component: str) -> dict[str, Any]:
         """Return a model's state dict, with the stages of a pipeline merged. Raises NotPortableError."""
@@ -95,34 +111,8 @@ class StateDicts:
         prefix = f"{component}/"
         self._check_replicas(prefix)
 
-        state: dict[str, Any] = {}
-        missing: list[str] = []
-        for name in self._source.manifest.tensors:
-            key = name.removeprefix(prefix)
-            # Skip the tensors of other components, the copies of single ranks, and extra state, which is added below.
-            if key == name or without_rank(name) != name or "._extra_state" in key:
-                continue
-            if not self._source.is_available(name):
-                missing.append(key)
-                continue
-            if "/" in key.rpartition(".")[2]:
-                raise NotPortableError(
-                    f"{name} is part of a tensor subclass, such as a quantized weight",
-                    "save this model from your script, or export its raw tensors without --format",
-                )
-            state[key] = self._tensor(name)
-
-        # Add what modules have saved through `get_extra_state` or a `state_dict` of their own.
-        for name, value in self._values.items():
-            if name.startswith(prefix) and name.endswith("._extra_state"):
-                state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
-            elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):  # ">" marks a wrapper
-                module = name.removeprefix(f"custom/{prefix}")
-                for entry in value["entries"]:
-                    with suppress(FrozenMissingError):  # a scale of a quantized weight that is lacking too
-                        key, item = decode(entry, partial(self._referenced, value["references"]))
-                        state[f"{module}.{key}" if module else key] = item
-
+        state, missing = self._module_tensors(prefix)
+        state |= self._extra_entries(prefix)
         if missing:
             sources = describe_sources(self._source.folder, self._source.manifest)
             self.frozen_warnings.append(
@@ -132,7 +122,7 @@ class StateDicts:
             )
 
         # A tied or shared tensor was saved once. Give it its other names again.
-        for variant in self._variants(component):
+        for variant in self._values_of_ranks(component):
             state |= {
                 alias: state[saved_name]
                 for alias, saved_name in variant["aliases"].items()
@@ -143,6 +133,65 @@ class StateDicts:
         wrapper_prefix = self.info(component).get("prefix", "")
         return {key.removeprefix(wrapper_prefix): value for key, value in state.items()}
 
+    def _module_tensors(self, prefix: str) -> tuple[dict[str, Any], list[str]]:
+        """Return a module's parameters and buffers, and the keys of the frozen ones whose data cannot be found."""
+        state: dict[str, Any] = {}
+        missing: list[str] = []
+        for name in self._source.manifest.tensors:
+            key = name.removeprefix(prefix)
+            is_one_ranks_copy = without_rank(name) != name
+            if not name.startswith(prefix) or is_one_ranks_copy or "._extra_state" in key:
+                continue
+            if not self._source.is_available(name):
+                missing.append(key)
+                continue
+            if "/" in key.rpartition(".")[2]:
+                raise NotPortableError(
+                    f"{name} is part of a tensor subclass, such as a quantized weight",
+                    "save this model from your script, or export its raw tensors without --format",
+                )
+            state[key] = self._placeholder(name)
+        return state, missing
+
+    def _extra_entries(self, prefix: str) -> dict[str, Any]:
+        """Return what submodules have saved through `get_extra_state`, or through a `state_dict` of their own."""
+        state: dict[str, Any] = {}
+        for name, value in self._values.items():
+            if name.startswith(prefix) and name.endswith("._extra_state"):
+                state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
+            elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):  # ">" marks a wrapper
+                state |= self._custom_entries(name.removeprefix(f"custom/{prefix}"), value)
+        return state
+
+    def _custom_entries(self, module: str, custom: dict[str, Any]) -> dict[str, Any]:
+        def read_tensor(name: str) -> torch.Tensor:
+            stored_name = custom["references"].get(name, name)  # it may have been saved under another name
+            return self._source.whole(stored_name)
+
+        state = {}
+        for entry in custom["entries"]:
+            with suppress(FrozenMissingError):  # a scale of a quantized weight that is lacking too
+                key, value = decode(entry, read_tensor)
+                state[f"{module}.{key}" if module else key] = value
+        return state
+
+    def _check_replicas(self, prefix: str) -> None:
+        """Buffers such as running statistics may differ between ranks, but weights must not."""
+        differing = sorted(name for name in self._per_rank_names if name.startswith(prefix))
+        optimizers = [variant for component in self.optimizers for variant in self._values_of_ranks(component)]
+        trained = {name for optimizer in optimizers for group in optimizer["groups"] for name in group["names"]}
+        for name in differing:
+            # Without an optimizer, nothing tells weights from buffers, so any difference counts.
+            if name in trained or name.endswith((".weight", ".bias")) or not trained:
+                raise NotPortableError(
+                    f"ranks hold different tensors named {name}, so they do not form one model",
+                    "without --format, every rank's copy is exported",
+                )
+        if differing:
+            self.warnings.append(f"buffers such as {differing[0]} differ between ranks; the first rank's were exported")
+
+    # Optimizers and other components
+
     def optimizer(self, component: str, *, by_name: bool) -> dict[str, Any]:
         """Return an optimizer's state dict.
 
@@ -152,8 +201,7 @@ class StateDicts:
             raise NotPortableError(f"{component} differs between ranks")
         groups = self._values[component]["groups"]
         names = [name for group in groups for name in group["names"]]
-        has_inner_optimizers = any(key.startswith(f"{component}/inner:") for key in self._values)
-        if has_inner_optimizers or f"custom/{component}" in self._values or not all(map(self._source.has, names)):
+        if self._has_own_layout(component, names):
             raise NotPortableError(f"{component} has a state_dict() layout of its own")
 
         several_models = len({name.partition("/")[0] for name in names}) > 1
@@ -166,7 +214,7 @@ class StateDicts:
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
             self.warnings.append(f"to load {component}, list the parameters of each group in the model's order")
 
-        state = {key: decode(value, self._tensor) for key, value in encoded_states.items() if value is not None}
+        state = {key: decode(value, self._placeholder) for key, value in encoded_states.items() if value is not None}
         return {
             "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.whole),
             "param_groups": [
@@ -175,45 +223,19 @@ class StateDicts:
             ],
         }
 
-    def other(self, component: str) -> Any:
-        if self._differs_between_ranks(component):
-            self.warnings.append(f"{component} differs between ranks; the first rank's was exported")
-        return decode(self._values[component], self._source.whole)
-
-    def _differs_between_ranks(self, component: str) -> bool:
-        return len(self._variants(component)) > 1 or any(
-            name.startswith(f"{component}/") for name in self._per_rank_names
-        )
-
-    def _check_replicas(self, prefix: str) -> None:
-        """Buffers such as running statistics may differ between ranks, but weights must not."""
-        differing = sorted(name for name in self._per_rank_names if name.startswith(prefix))
-        optimizers = [variant for component in self.optimizers for variant in self._variants(component)]
-        trained = {name for optimizer in optimizers for group in optimizer["groups"] for name in group["names"]}
-        for name in differing:
-            # Without an optimizer, nothing tells weights from buffers, so any difference counts.
-            if name in trained or name.endswith((".weight", ".bias")) or not trained:
-                raise NotPortableError(
-                    f"ranks hold different tensors named {name}, so they do not form one model",
-                    "without --format, every rank's copy is exported",
-                )
-        if differing:
-            self.warnings.append(f"buffers such as {differing[0]} differ between ranks; the first rank's were exported")
-
-    def _variants(self, key: str) -> list[Any]:
-        """Return the common value of `key`, followed by those of the ranks that have their own."""
-        return [values[key] for values in (self._values, *self._overrides) if key in values]
-
-    def _tensor(self, name: str) -> torch.Tensor:
-        source = self._source
-        return defer(source.shape(name), source.dtype(name), partial(source.whole, name))
-
-    def _referenced(self, references: dict[str, str], name: str) -> torch.Tensor:
-        """Read a tensor of a custom state. `references` gives its stored name, if it was saved under another one."""
-        return self._source.whole(references.get(name, name))
+    def _has_own_layout(self, component: str, parameter_names: list[str]) -> bool:
+        """Return whether an optimizer wraps others, overrides `state_dict`, or updates tensors that were not saved."""
+        if any(key.startswith(f"{component}/inner:") for key in self._values):
+            return True
+        return f"custom/{component}" in self._values or not all(map(self._source.has, parameter_names))
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
         """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict."""
         component, _, name_in_model = name.partition("/")
         name_in_model = name_in_model.removeprefix(self.info(component).get("prefix", ""))
         return f"{component.partition(':')[2] or component}.{name_in_model}" if several_models else name_in_model
+
+    def other(self, component: str) -> Any:
+        if self._differs_between_ranks(component):
+            self.warnings.append(f"{component} differs between ranks; the first rank's was exported")
+        return decode(self._values[component], self._source.whole)

@@ -50,12 +50,13 @@ def _dtype_fields(state: dict[str, torch.Tensor], config: dict[str, Any]) -> dic
     for tensor in state.values():
         if tensor.is_floating_point() and tensor.itemsize > 1:
             elements_by_dtype[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
-    # Set `dtype`, and also its older name `torch_dtype` if the config has that. Without such weights, set neither.
-    return {
-        key: dtype
-        for dtype, _ in elements_by_dtype.most_common(1)
-        for key in ("dtype", *config.keys() & {"torch_dtype"})
-    }
+    if not elements_by_dtype:
+        return {}
+
+    dtype, _ = elements_by_dtype.most_common(1)[0]
+    if "torch_dtype" in config:  # the field's older name
+        return {"dtype": dtype, "torch_dtype": dtype}
+    return {"dtype": dtype}
 
 
 def build_empty_model(config: dict[str, Any]) -> Any:
