@@ -110,9 +110,10 @@ class BadSamples:
         self._roles.rounds.before_read(record)
         _, error = yield
         evidence = record.parts.get(PassEvidence)
-        if error is None or isinstance(error, StopIteration) or evidence is None:
+        has_failed = error is not None and not isinstance(error, StopIteration)
+        if evidence is None or not has_failed:
             self._roles.rounds.after_read(iterator, record, evidence, has_batch=error is None)
-        elif isinstance(error, Exception) and (samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)):
+        elif isinstance(error, Exception) and _may_be_from_sample(error):
             self._report(iterator, record, evidence, error)
 
         # Remember a training sample that could be read, as the spare for a batch that has no other.
@@ -151,9 +152,9 @@ class BadSamples:
         if evidence is None or not self._is_active():
             return None
         role = LoaderRole.TRAINING if evidence.is_trained_on else self._roles.role_of(record, evidence)
-        if role is LoaderRole.EVALUATION:
-            if record.is_evaluation:
-                return None
+        if role is LoaderRole.EVALUATION and record.is_evaluation:
+            return None
+        if role is LoaderRole.EVALUATION:  # only inferred, perhaps from what the rank is doing now
             role = LoaderRole.UNKNOWN
         return self._prepare_description(iterator, record, role)
 
@@ -164,16 +165,23 @@ class BadSamples:
         may_start_training = self._roles.may_start_training(iterator, record, evidence)
 
         def describe(index: int, batch: list[int], *, is_fatal: bool = True) -> FailedRead:
+            # A pass that may be the training's first counts as such if its error ends the script.
+            is_training = role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer())
             return FailedRead(
                 source=evidence.source,
                 index=innermost_index(dataset, index),
                 # Samples are read in order, so the batch's first one is readable if a later one has raised.
                 spare=batch[0] if index in batch and index != batch[0] else self._spares.get(evidence.source),
-                is_training=role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer()),
+                is_training=is_training,
                 is_substitute=index in evidence.substitutes,
             )
 
         return describe
+
+
+def _may_be_from_sample(error: Exception) -> bool:
+    """Return False for an error that may only be the result of a worker's death, which `DeadWorkers` reports."""
+    return samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)
 
 
 def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:

@@ -15,7 +15,6 @@ import hashlib
 import json
 import os
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
@@ -50,8 +49,10 @@ class Trace:
 
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
-        self._updates: list[tuple[bool, Any]] = []
-        """The current step's updates so far: whether each may complete the step, and its optimizer."""
+        self._updated: dict[str, Any] = {}
+        """The optimizers that have stepped within the current step, by the name of their state in the trace."""
+        self._completing_updates = 0
+        """How many of those updates are of a kind at which zrun may count the step as complete."""
 
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
@@ -83,33 +84,29 @@ class Trace:
         """Record an optimizer's state, once per step. The first update that may end the step adds the weights."""
         # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
         only_creates_state = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
-        if is_capturing() or only_creates_state or any(optimizer is earlier for _, earlier in self._updates):
+        if is_capturing() or only_creates_state or any(optimizer is earlier for earlier in self._updated.values()):
             return
 
-        completes = optimizer_steps_of(self._rank).may_complete_step(optimizer)
-        adds_weights = completes and not any(earlier_completes for earlier_completes, _ in self._updates)
-        self._updates.append((completes, optimizer))
-        state = digest_parameters(self._weights.take().values()) if adds_weights else {}
-        state |= self._digest_optimizers(only=optimizer)
+        # The names must be the same in every attempt. In a GAN that updates D and then G, zrun counts the step at D's
+        # update, so an attempt's first step is [D], and later ones are [G, D]. The two kinds are thus numbered apart.
+        name = f"state of {type(optimizer).__name__}"
+        state: dict[str, str] = {}
+        if not optimizer_steps_of(self._rank).may_complete_step(optimizer):
+            other_updates = len(self._updated) - self._completing_updates
+            name += f" ({OTHER_UPDATE} {other_updates + 1})"
+        elif self._completing_updates == 0:
+            self._completing_updates = 1
+            state = digest_parameters(self._weights.take().values())
+        else:
+            self._completing_updates += 1
+            name += f" (update {self._completing_updates})"
+
+        self._updated[name] = optimizer
+        state[name] = digest_state(optimizer)
         self._write({"before": training_of(self._rank).step + 1, "state": state})
 
-    def _digest_optimizers(self, only: Any = None) -> dict[str, str]:
-        """Return a digest of the state of each optimizer in this step, or `only` of the given optimizer.
-
-        The names must be the same in every attempt. In a GAN that updates D and then G, zrun counts the step at D's
-        update, so G's update falls into the next step. An attempt's first step is then [D], and later ones are [G, D].
-        The updates that may complete a step are therefore numbered apart from the others, which makes D the first in
-        both cases.
-        """
-        digests = {}
-        update_counts: Counter[bool] = Counter()
-        for completes, optimizer in self._updates:
-            update_counts[completes] += 1
-            suffix = f" ({'update' if completes else OTHER_UPDATE} {update_counts[completes]})"
-            if only is None or optimizer is only:
-                name = f"state of {type(optimizer).__name__}{suffix}"
-                digests[name.removesuffix(" (update 1)")] = digest_state(optimizer)
-        return digests
+    def _digest_optimizers(self) -> dict[str, str]:
+        return {name: digest_state(optimizer) for name, optimizer in self._updated.items()}
 
     def record_metrics(self, metrics: Mapping[str, Any]) -> None:
         """Record a Session's metrics of the current step, using `repr` to preserve every bit."""
@@ -159,7 +156,8 @@ class Trace:
 
         self._metrics = {}
         self._rates = []
-        self._updates = []
+        self._updated = {}
+        self._completing_updates = 0
         self._write(record.to_line() | line)
         # Usually `record_update` stops the rank before this step. It has not if zrun did not see the step's update.
         if self._drill.steps and self._completed_step > self._last_step:

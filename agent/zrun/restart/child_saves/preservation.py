@@ -1,0 +1,41 @@
+"""Keeps a rank's child from destroying a checkpoint of an earlier attempt, unless this attempt has resumed.
+
+The *ledger*, the job's log of saved files, says which files those are.
+"""
+
+from functools import cached_property
+from pathlib import Path
+
+from zrun.core import env
+from zrun.formats.script_saves import history, kept_files
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.restart.child_saves.description import Description
+
+
+class ChildPreserver:
+    def __init__(self, training: Description, ledger: Ledger) -> None:
+        self.is_busy = False
+        """It is preserving a file, so the present file operations are not the script's."""
+        self._training = training
+        self._ledger = ledger
+
+    @cached_property
+    def _unloaded_files(self) -> history.Files:
+        """The files of earlier attempts, unless this one has resumed."""
+        attempt = self._training.attempt
+        entries = self._ledger.read() if attempt > 1 else []
+        if any(entry["attempt"] == attempt and entry["event"] in {"resumed", "warmed-up"} for entry in entries):
+            return {}
+        return {path: file for path, file in history.replay(entries).items() if file.attempt < attempt}
+
+    def preserve(self, path: Path, *, in_place: bool) -> None:
+        """Keep an earlier attempt's file that is about to be destroyed. `in_place` means by writing into it."""
+        self.is_busy = True
+        try:
+            file = self._unloaded_files.pop(path, None)
+            if file is not None and path.is_file():
+                store = Path(env.get(env.RUN_DIR) or self._training.node_dir, kept_files.STORE)
+                places = kept_files.places(store, kept_files.name_in(file.attempt, path, Path.cwd()), path.parent)
+                kept_files.keep(path, places, *kept_files.means_against(in_place=in_place))
+        finally:
+            self.is_busy = False
