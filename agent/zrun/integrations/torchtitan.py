@@ -15,6 +15,56 @@ from zrun.watch.steps.program import ProgramSteps
 _AfterStep = Callable[[int, Callable[[], bool]], bool]
 
 
+def install(patches: Patches, rank: RankContext) -> None:
+    patches.around("Trainer.train", _TitanHooks(patches, rank).train)
+
+
+class _TitanHooks:
+    """Hooks a training in two stages, because its first step is known only once its checkpoint is loaded."""
+
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
+        self._rank = rank
+        self._values = LoggedValues(patches, rank)
+        self._guard = self._values.observers.guard
+        self._in_evaluation = partial(self._values.observers.in_phase, Phase.EVAL, "")
+        self._patches = Patches(patches.feature, patches.module)
+        """The hooks on the objects of the current training."""
+
+    def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap `Trainer.train`, and hook only the load."""
+        with ExitStack() as scope:
+            scope.callback(self._patches.remove)
+            with self._guard:
+                load = partial(self._load, trainer, scope)
+                self._patches.around("TrainingEngine.load_checkpoint", load, on=trainer.engine)
+            return original(trainer, *args, **kwargs)
+
+    def _load(self, trainer: Any, scope: ExitStack, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Load the checkpoint, and then follow the loop until `train` leaves its `scope`."""
+        result = original(*args, **kwargs)
+        engine = trainer.engine
+        with self._guard:
+            loop, after_step = _follow(self._rank, trainer)
+            if self._logs_loss(engine):
+                self._patches.observe("MetricsProcessor.log", self._log, self._guard, on=trainer.metrics_processor)
+
+            self._patches.around("TrainingEngine.save_checkpoint", partial(_step_done, engine, after_step), on=engine)
+            if hasattr(trainer, "validator"):
+                self._patches.observe("BaseValidator.validate", self._in_evaluation, self._guard, on=trainer.validator)
+            scope.enter_context(loop)
+        return result
+
+    def _logs_loss(self, engine: Any) -> bool:
+        rank = self._rank
+        if engine.parallelism_context.pp_enabled:  # only the last stage has the loss, and may be on rank 0
+            return bool(rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage)
+        return rank.rank == 0
+
+    def _log(self, *args: Any, **_: Any) -> None:
+        step = args[0]
+        self._values.log(step, {"loss": args[1], "grad_norm": args[3]}, source=self._rank.rank)
+
+
 def _follow(rank: RankContext, trainer: Any) -> tuple[AbstractContextManager[Any], _AfterStep]:
     """Return what surrounds the loop, and the function that gets each step with torchtitan's decision to save."""
     if Layer.RESTART not in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
@@ -26,46 +76,8 @@ def _follow(rank: RankContext, trainer: Any) -> tuple[AbstractContextManager[Any
     return saves.requests, saves.after_step
 
 
-def install(patches: Patches, rank: RankContext) -> None:
-    """Hook torchtitan in two stages, because the first step is known only once it has loaded its checkpoint.
-
-    `train` wraps `Trainer.train`, and puts `load` on the engine's `load_checkpoint`. After the load, `load` hooks the
-    logging, the validation and `save_checkpoint`. torchtitan calls the last after every step, so it marks a step's end.
-    """
-    values = LoggedValues(patches, rank)
-    guard = values.observers.guard
-    validate = partial(values.observers.in_phase, Phase.EVAL, "")
-    on_engine = Patches(patches.feature, patches.module)
-
-    def train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with ExitStack() as scope:
-            scope.callback(on_engine.remove)
-            with guard:
-                on_engine.around("TrainingEngine.load_checkpoint", partial(load, trainer, scope), on=trainer.engine)
-            return original(trainer, *args, **kwargs)
-
-    def load(trainer: Any, scope: ExitStack, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
-        engine = trainer.engine
-        with guard:
-            loop, after_step = _follow(rank, trainer)
-            if engine.parallelism_context.pp_enabled:  # only the last stage has the loss, and may be on rank 0
-                logs_loss = rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage
-            else:
-                logs_loss = rank.rank == 0
-            if logs_loss:
-                on_engine.observe("MetricsProcessor.log", log, guard, on=trainer.metrics_processor)
-
-            on_engine.around("TrainingEngine.save_checkpoint", partial(step_done, engine, after_step), on=engine)
-            if hasattr(trainer, "validator"):
-                on_engine.observe("BaseValidator.validate", validate, guard, on=trainer.validator)
-            scope.enter_context(loop)
-        return result
-
-    def step_done(engine: Any, after: _AfterStep, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-        return after(engine.num_completed_steps, partial(original, *args, **kwargs))
-
-    def log(*args: Any, **_: Any) -> None:
-        values.log(args[0], {"loss": args[1], "grad_norm": args[3]}, source=rank.rank)
-
-    patches.around("Trainer.train", train)
+def _step_done(
+    engine: Any, after_step: _AfterStep, original: Callable[..., bool], /, *args: Any, **kwargs: Any
+) -> bool:
+    """Wrap `save_checkpoint`. torchtitan calls it after every step, and it saves only if that is due."""
+    return after_step(engine.num_completed_steps, partial(original, *args, **kwargs))

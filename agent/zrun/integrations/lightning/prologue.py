@@ -15,6 +15,51 @@ from torch.utils._pytree import tree_leaves
 from zrun.watch.objects.shards import address, is_sharded, local_of
 
 
+@contextmanager
+def undone(trainer: Any) -> Iterator[None]:
+    """Restore the parameters, buffers, module flags, optimizers and schedulers after the block."""
+    model = trainer.strategy.model
+    parameters = [(parameter, parameter.data, parameter.requires_grad) for parameter in model.parameters()]
+    modes = [(module, module.training) for module in model.modules()]
+    schedulers = [
+        (config.scheduler, deepcopy(config.scheduler.state_dict())) for config in trainer.lr_scheduler_configs
+    ]
+
+    # A hook may replace the entries of these dicts, so keep a shallow copy of each.
+    replaceable_dicts = [module._buffers for module in model.modules()]  # noqa: SLF001 - it has no public name
+    for optimizer in trainer.optimizers:
+        state = getattr(optimizer, "state", {})
+        replaceable_dicts += [
+            *optimizer.param_groups,
+            state,
+            *(entry for entry in state.values() if isinstance(entry, dict)),
+        ]
+    dict_copies = [(entries, dict(entries)) for entries in replaceable_dicts]
+    held_tensors = [
+        value for entries in replaceable_dicts for value in entries.values() if isinstance(value, torch.Tensor)
+    ]
+
+    # It may also change a tensor in place, which `writes` sees in time to copy it.
+    writes = _CopyOnWrite([*(data for _, data, _ in parameters), *held_tensors])
+    writes.copy(list(model.buffers()))  # batch norm does not declare that it writes them
+    with writes:
+        yield
+
+    for scheduler, state in schedulers:
+        scheduler.load_state_dict(state)
+    for entries, saved_entries in dict_copies:
+        entries.clear()
+        entries.update(saved_entries)
+    for parameter, data, requires_grad in parameters:
+        if not is_sharded(parameter) and address(parameter) != address(data):
+            parameter.data = data
+        if parameter.requires_grad != requires_grad:
+            parameter.requires_grad = requires_grad
+    for module, training in modes:
+        module.training = training
+    writes.undo()
+
+
 class _CopyOnWrite(TorchDispatchMode):
     """Sees each torch operation, and copies any of the `tensors` to the host before the first one that writes to it."""
 
@@ -44,41 +89,3 @@ class _CopyOnWrite(TorchDispatchMode):
         for tensor, original_values in self._copies:
             if not torch.equal(tensor.cpu(), original_values):  # a constant buffer may be read-only
                 tensor.copy_(original_values)
-
-
-@contextmanager
-def undone(trainer: Any) -> Iterator[None]:
-    """Restore the parameters, buffers, module flags, optimizers and schedulers after the block."""
-    model = trainer.strategy.model
-    parameters = [(parameter, parameter.data, parameter.requires_grad) for parameter in model.parameters()]
-    modes = [(module, module.training) for module in model.modules()]
-    schedulers = [
-        (config.scheduler, deepcopy(config.scheduler.state_dict())) for config in trainer.lr_scheduler_configs
-    ]
-
-    # These are the dicts whose entries a hook may replace.
-    tables = [module._buffers for module in model.modules()]  # noqa: SLF001 - a hook may assign a new tensor
-    for optimizer in trainer.optimizers:
-        state = getattr(optimizer, "state", {})
-        tables += [*optimizer.param_groups, state, *(entry for entry in state.values() if isinstance(entry, dict))]
-    contents = [(table, dict(table)) for table in tables]
-    table_tensors = [value for table in tables for value in table.values() if isinstance(value, torch.Tensor)]
-
-    writes = _CopyOnWrite([*(data for _, data, _ in parameters), *table_tensors])
-    writes.copy(list(model.buffers()))  # batch norm does not declare that it writes them
-    with writes:
-        yield
-
-    for scheduler, state in schedulers:
-        scheduler.load_state_dict(state)
-    for table, content in contents:
-        table.clear()
-        table.update(content)
-    for parameter, data, requires_grad in parameters:
-        if not is_sharded(parameter) and address(parameter) != address(data):
-            parameter.data = data
-        if parameter.requires_grad != requires_grad:
-            parameter.requires_grad = requires_grad
-    for module, training in modes:
-        module.training = training
-    writes.undo()
