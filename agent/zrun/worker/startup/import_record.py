@@ -20,7 +20,7 @@ import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.core import env
 from zrun.core.hooks.patches import acquire
@@ -56,6 +56,10 @@ class Import:
     """The changes to the environment since the script's first line."""
     own: list[str] = field(default_factory=list)
     """The user's loaded modules and packages."""
+
+    @property
+    def package(self) -> str:
+        return self.module.partition(".")[0]
 
 
 @dataclass(frozen=True)
@@ -135,6 +139,12 @@ def is_importing() -> bool:
     return frame is not None and frame.f_back is not None and frame.f_back.f_code.co_name == "_find_and_load_unlocked"
 
 
+class _SeenImport(NamedTuple):
+    outermost: Import
+    nested: list[str]
+    """The modules that it has imported in turn."""
+
+
 class ImportRecorder:
     """Records the script's imports until its first step. Create it right before the script.
 
@@ -146,8 +156,7 @@ class ImportRecorder:
         self._rank = rank
         self._path = path
         self._state = ProcessState(own_modules.script_dir())
-        self._imports: list[tuple[Import, list[str]]] = []
-        """Each outermost import, with the modules that it imported in turn."""
+        self._imports: list[_SeenImport] = []
         self._zrun_modules: list[str] = []
         self._written_count = 0
         self._written_at = time.monotonic()
@@ -164,13 +173,20 @@ class ImportRecorder:
         """File a module as zrun's own, as nested in the library import that is running, or as a new outermost one."""
         if name.startswith("zrun."):
             self._zrun_modules.append(name)
-        elif is_standard(name):
             return
-        elif self._imports and _is_running(self._imports[-1][0].module):
-            self._imports[-1][1].append(name)
-        elif is_importing() and not (self._imports and self._imports[-1][0].module == name):  # finders ask each other
+        if is_standard(name):
+            return
+
+        if self._imports:
+            latest = self._imports[-1]
+            if _is_running(latest.outermost.module):
+                latest.nested.append(name)
+                return
+            if latest.outermost.module == name:  # finders ask each other, so one import may arrive twice
+                return
+        if is_importing():
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
-                self._imports.append((self._state.before(name), []))
+                self._imports.append(_SeenImport(self._state.before(name), nested=[]))
 
     def poll(self, at_boundary: bool) -> None:
         """Write the record if it has grown, and for the last time once a step has completed.
@@ -200,8 +216,7 @@ class ImportRecorder:
             has_secret = without_secrets(outermost.variables) != outermost.variables
             if has_secret or any(map(own_modules.is_user_module, nested[:])):
                 break
-            package = outermost.module.partition(".")[0]
-            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(package):
+            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(outermost.package):
                 imports.append(outermost)
 
         final_variables = without_secrets(self._state.variables()) if self._done else None

@@ -40,7 +40,11 @@ def install(patches: Patches, rank: RankContext) -> None:
         return store
 
     def rendezvous(original: Callable[..., Any], url: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """A worker has lost zrun's address, but its script may count on the user's, which zrun has replaced."""
+        """Give a worker of mp.spawn the address of zrun's store, unless the script has set one.
+
+        The script may count on a MASTER_ADDR from the user's shell. zrun has replaced that in the rank, and removed it
+        from the worker.
+        """
         zruns_store = launcher_variables.store
         if str(url).startswith("env://") and zruns_store.port:
             defaults = {"MASTER_ADDR": zruns_store.address, "MASTER_PORT": str(zruns_store.port)}
@@ -64,7 +68,9 @@ def _without_old_keys(rank: RankContext, store: Any, port: int) -> Any:
     """Hide the keys of earlier workers behind a prefix. Under `python`, each set of workers would have a new store."""
     zruns_store = launcher_variables.store
     among_workers = rank.spawned or script_children.living_workers()
-    if not (port == zruns_store.port and zruns_store.is_private and zruns_store.generation and among_workers):
+    is_private_store = port == zruns_store.port and zruns_store.is_private  # zrun's own, in a job of one rank
+    had_earlier_workers = zruns_store.generation > 0
+    if not (among_workers and is_private_store and had_earlier_workers):
         return store
     from torch._C._distributed_c10d import PrefixStore
 

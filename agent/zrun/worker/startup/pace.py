@@ -58,38 +58,43 @@ class Pace:
     def slept(self, seconds: float, idle_s: float) -> None:
         """Shorten the pause for the idle time during a sleep. `idle_s` is summed over the standby's CPUs."""
         idle_fraction = min(1.0, idle_s / self._needed_cpus / seconds)
-        # The ratio is that of usable idle time to busy time. The divisor's floor keeps it finite on an idle node.
-        self._paid_until -= seconds * max(0.0, idle_fraction - _GAPS) / max(_GAPS, 1 - idle_fraction) / SHARE
+        usable_fraction = max(0.0, idle_fraction - _GAPS)
+        busy_fraction = max(_GAPS, 1 - idle_fraction)  # the floor keeps the ratio finite on an idle node
+        self._paid_until -= seconds * usable_fraction / busy_fraction / SHARE
 
 
 class Pacer:
-    """Carries out a Pace, until the shim sends anything on the socket `line` or closes it.
+    """Carries out a Pace, until the shim sends anything on its socket or closes it.
 
     Where the kernel does not count the waits for a CPU, it never pauses.
     """
 
-    def __init__(self, line: socket.socket) -> None:
-        self._line = line
+    def __init__(self, shim_socket: socket.socket) -> None:
+        self._shim_socket = shim_socket
         self._cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         self._pace = Pace(int(env.get("LOCAL_WORLD_SIZE") or 1), len(self._cpus), time.monotonic())
         self._withheld_cpus = max(0.0, len(self._cpus) - cpu_quota())
         """The CPUs that may look idle, but that a quota keeps from the job."""
-        self._before = 0.0, 0.0
-        """The result of `_read_times` at the end of the last pause."""
-        self._hurried = False
+        self._charged_ran_s = 0.0
+        self._charged_waited_s = 0.0
+        self._is_hurried = False
 
     def pause(self) -> None:
         """Call between small pieces of work."""
-        if self._hurried:
+        if self._is_hurried:
             return
         with contextlib.suppress(OSError, ValueError):
-            ran_s, waited_s = (now - before for now, before in zip(_read_times(), self._before, strict=True))
-            if self._pace.must_pause(ran_s, waited_s, time.monotonic()):
-                while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
-                    idle_before_s = self._read_idle_s()
-                    self._hurried = hears_within(self._line, seconds)
-                    self._pace.slept(seconds, self._read_idle_s() - idle_before_s - self._withheld_cpus * seconds)
-                self._before = _read_times()
+            ran_s, waited_s = _read_times()
+            if self._pace.must_pause(ran_s - self._charged_ran_s, waited_s - self._charged_waited_s, time.monotonic()):
+                self._sleep_until_paid()
+                self._charged_ran_s, self._charged_waited_s = _read_times()
+
+    def _sleep_until_paid(self) -> None:
+        while not self._is_hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
+            idle_before_s = self._read_idle_s()
+            self._is_hurried = hears_within(self._shim_socket, seconds)
+            idle_s = self._read_idle_s() - idle_before_s
+            self._pace.slept(seconds, idle_s - self._withheld_cpus * seconds)
 
     def _read_idle_s(self) -> float:
         """Return the idle time of the standby's CPUs. Work at a lower priority counts too: it yields to the standby."""
@@ -98,10 +103,10 @@ class Pacer:
         return sum(int(row[column]) for row in rows if row and row[0] in self._cpus for column in columns) / TICKS_S
 
 
-def hears_within(line: socket.socket, seconds: float) -> bool:
-    """Return whether the shim has sent anything or closed the line by then. The message stays unread."""
+def hears_within(shim_socket: socket.socket, seconds: float) -> bool:
+    """Return whether the shim has sent anything or closed its socket by then. The message stays unread."""
     poller = select.poll()  # select.select refuses a descriptor above 1023
-    poller.register(line, select.POLLIN)
+    poller.register(shim_socket, select.POLLIN)
     return bool(poller.poll(seconds * 1000))
 
 

@@ -3,6 +3,8 @@
 A library may read anything at import, so an earlier rank's imports are repeated only while this process matches that
 rank's. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
 standbys do not know their rank, so they import only torch, NumPy and zrun, from another node's record.
+
+Once the standby has become a rank, hidden_imports.py keeps these modules from the script until it imports them.
 """
 
 import contextlib
@@ -10,23 +12,18 @@ import importlib
 import sys
 import threading
 from collections.abc import Callable, Collection
-from importlib.machinery import ModuleSpec
 from pathlib import Path
-from types import ModuleType
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
-from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import seeds
+from zrun.worker.startup.hidden_imports import HiddenImports, ImportEffects
 from zrun.worker.startup.import_record import (
     Import,
     ImportRecord,
     ProcessState,
-    Variables,
-    is_importing,
     is_standard,
-    without_secrets,
 )
 
 _SELF_CONTAINED: Final = frozenset({"torch", "numpy"})
@@ -38,39 +35,22 @@ class NotPreloadableError(Exception):
 
 
 class _Lookups:
-    """A finder that finds nothing. It calls `pause` before each import, and refuses the user's modules, in `own`."""
+    """An import finder that finds nothing. It calls `pause` before each import, and refuses the user's modules."""
 
     def __init__(self, pause: Callable[[], None]) -> None:
         self._pause = pause
-        self.own: Collection[str] = ()
+        self.user_modules: Collection[str] = ()
         self.refused = False
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> None:
         self._pause()
-        if name in self.own:
+        if name in self.user_modules:
             self.refused = True
             raise ModuleNotFoundError(name=name)
 
 
 class Preload:
-    """The modules that a standby has imported ahead of its script.
-
-    1. `load` repeats the imports that an earlier attempt has recorded (import_record.py), each with the environment
-    variables that it had then. What the script had done before an import decides whether it can be repeated:
-
-        nothing, or only set variables                  any library is loaded
-        imported the user's own modules                 only torch and NumPy, since such a module may patch the others
-        imported a package that the standby lacks       only further submodules of torch (`diverged`)
-        changed sys.path, its directory or the like     loading stops
-
-    2. `hide` takes the modules out of sys.modules just before the script starts, and puts this object on sys.meta_path.
-
-    3. The script imports one of them, so Python calls `find_spec`. If the script has by then done something other than
-    in the earlier attempt, the rank starts over in a new interpreter.
-
-    4. Otherwise `exec_module` puts all modules back at once, because they refer to each other. If the script later sets
-    a variable differently that those imports have read, it gets a warning.
-    """
+    """Repeats the imports in the `record` of an earlier attempt. `pause` may sleep, to leave the CPU to a training."""
 
     def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
         self._record = record
@@ -78,18 +58,7 @@ class Preload:
         self._initial_modules = set(sys.modules)
         self._first: Import | None = None
         """The first import that was repeated, if any. The script must reach it in the recorded state."""
-        self._hidden: dict[str, ModuleType] = {}
-        self._added_paths: list[tuple[int, str]] = []
-        """The entries that the imports added to sys.path, with their positions."""
-        self._added_finders: list[tuple[int, Any]] = []
-        """The finders that the imports added to sys.meta_path, with their positions."""
-        self._variables: Variables = {}
-        """What the imports changed in the environment. `exec_module` sets it again, at the script's import."""
-        self._late_variables: Variables = {}
-        """The same for torch's submodules. torch imports most of them only on first use, so these are set later."""
-        self._read: set[str] = set()
-        """The names of the environment variables that the imports read."""
-        self._verify: Callable[[], None] = lambda: None
+        self._effects = ImportEffects()
 
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
@@ -101,60 +70,65 @@ class Preload:
         """
         record = ImportRecord.read(self._record)
         state = ProcessState(None)
-        initial_env = env.snapshot()
         initial_path = [*sys.path]
         initial_finders = [*sys.meta_path]
 
-        diverged = False
-        for in_rank in record.imports:
-            package = in_rank.module.partition(".")[0]
-            if in_rank.module in sys.modules:
-                continue
-            if must_stop():
-                break
-
-            # `process` is a digest of sys.path, the directory and the like. `own` lists the user's loaded modules.
-            in_standby = state.before(in_rank.module)
-            if in_standby.process != in_rank.process or (package == "torch" and in_rank.module in left_out):
-                break
-            if not same_rank and in_standby.variables != in_rank.variables:
-                break
-
-            is_repeatable = package in _SELF_CONTAINED or (same_rank and not in_rank.own)
-            skipped = package in left_out or not is_repeatable
-            # The standby has loaded another module under the name of one of the user's.
-            shadowed = any(name in sys.modules for name in in_rank.own)
-            diverged = diverged or skipped or shadowed or in_standby.packages != in_rank.packages
-            if not diverged or (package == "torch" and "torch" in sys.modules):
-                self._first = self._first or in_rank
-                # Undo the changes to the environment so far, and apply those that the rank had at this import.
-                _set_variables({name: initial_env.get(name) for name in in_standby.variables} | in_rank.variables)
-                self._import(in_rank.module, in_rank.own)
-
+        self._import_libraries(record.imports, state, left_out, same_rank=same_rank, must_stop=must_stop)
         if "torch" in sys.modules:
             for name in record.zrun_modules:
                 if not name.startswith("zrun.integrations"):  # these would import their frameworks
                     self._import(name)
 
-        self._added_paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
-        self._added_finders = [
+        self._effects.paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
+        self._effects.finders = [
             (index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders
         ]
 
-    def _import(self, name: str, own: Collection[str] = ()) -> None:
-        """Import a module, and note the variables that it reads and sets. It must not import the user's, `own`."""
+    def _import_libraries(
+        self,
+        imports: list[Import],
+        state: ProcessState,
+        left_out: Collection[str],
+        *,
+        same_rank: bool,
+        must_stop: Callable[[], bool],
+    ) -> None:
+        """Repeat each import for which this process's `state` is like the recorded one."""
+        initial_env = env.snapshot()
+        has_same_modules = True
+        for recorded in imports:
+            if recorded.module in sys.modules:
+                continue
+            if must_stop():
+                return
+            current = state.before(recorded.module)
+            if _ends_preloading(recorded, current, left_out, same_rank=same_rank):
+                return
+
+            # Once a library is skipped, the later ones could notice its absence. Only torch's submodules go on.
+            if not _is_repeatable(recorded, current, left_out, same_rank=same_rank):
+                has_same_modules = False
+            if has_same_modules or (recorded.package == "torch" and "torch" in sys.modules):
+                self._first = self._first or recorded
+                # Undo the changes to the environment so far, and apply those that the rank had at this import.
+                env.change({name: initial_env.get(name) for name in current.variables} | recorded.variables)
+                self._import(recorded.module, recorded.own)
+
+    def _import(self, name: str, user_modules: Collection[str] = ()) -> None:
+        """Import a module, and note the variables that it reads and sets. It must not import `user_modules`."""
         before = env.snapshot()
         threads_before = threading.active_count()
         generators_before = seeds.generator_states()
 
-        self._lookups.own = own
+        self._lookups.user_modules = user_modules
         sys.meta_path.insert(0, self._lookups)
-        with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
+        # An import that fails will fail again in the script.
+        with env.record_reads(self._effects.read_variables), contextlib.suppress(Exception):
             importlib.import_module(name)
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
 
         after = env.snapshot()
-        variables = self._late_variables if name.startswith("torch.") else self._variables
+        variables = self._effects.late_variables if name.startswith("torch.") else self._effects.variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
         # A random generator has changed its state. One that the import has only created does not count.
         drew_numbers = not generators_before.items() <= seeds.generator_states().items()
@@ -164,95 +138,36 @@ class Preload:
             raise NotPreloadableError(name if package == "torch" else package)
 
     def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
-        """Hide the preloaded modules, as the last thing before the script starts. Return False if there are none.
-
-        It leaves three functions to be called later. The rank polls the last two, and passes `at_boundary` when a step
-        or a phase has just ended.
-
-            verify               at the script's first import of a hidden module   starts over if the state differs
-            set_late_variables   at the next boundary                              sets those that the script has not
-            compare_variables    once, at the second step that it sees             warns of variables set differently
-        """
-        if (first := self._first) is None:
+        """Hide the preloaded modules, as the last thing before the script starts. Return False if there are none."""
+        if self._first is None:
             return False
 
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
-        self._hidden = {name: sys.modules.pop(name) for name in names}
-        # Also take out what the imports have added to these two lists. `exec_module` puts it back.
-        lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
-        for entries, added in zip(lists, (self._added_paths, self._added_finders), strict=True):
-            entries[:] = [entry for entry in entries if all(entry is not addition for _, addition in added)]
-        state = ProcessState(own_modules.script_dir())
-
-        seen_steps: set[int] = set()
-
-        def verify() -> None:
-            if not rank.child and state.before(first.module) != first:
-                rank.warn(
-                    f"before it imports {first.module}, the script does something other than in the previous attempt, "
-                    "so it starts over without the standby's imports"
-                )
-                start_over()
-
-        def compare_variables(at_boundary: bool) -> None:
-            if at_boundary and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
-                seen_steps.add(step)
-                if len(seen_steps) > 1:  # the first may be the one that the script resumed from
-                    self._warn_of_variables(rank, without_secrets(state.variables()))
-
-        def set_late_variables(at_boundary: bool) -> None:
-            if at_boundary and self._late_variables and not self._hidden:
-                late = self._late_variables
-                self._late_variables = {}
-                changed = state.variables()
-                _set_variables({name: value for name, value in late.items() if name not in changed})
-
-        self._verify = verify
-        rank.pollers.extend((set_late_variables, compare_variables))
-        sys.meta_path.insert(0, self)
+        modules = {name: sys.modules.pop(name) for name in names}
+        self._effects.remove_from_sys()
+        HiddenImports(rank, modules, self._effects, self._first, self._record, start_over).install()
         return True
 
-    def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
-        read = self._read - self._variables.keys()
-        self._read = set()  # so that the comparison is made only once
-        recorded = ImportRecord.read(self._record).variables
-        if recorded is not None and (names := sorted({name for name, _ in now.items() ^ recorded.items()} & read)):
-            rank.warn(
-                f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
-                "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"
-            )
 
-    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        if (module := self._hidden.get(name)) is None or not is_importing():
-            return None
-        self._verify()
-        return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
-
-    def create_module(self, _spec: ModuleSpec) -> None:
-        return None
-
-    def exec_module(self, placeholder: ModuleType) -> None:
-        """Put all modules back. Python's `import` returns what it then finds in sys.modules."""
-        sys.modules[placeholder.__name__] = placeholder.__spec__.loader_state  # type: ignore[union-attr]
-        hidden, self._hidden = self._hidden, {}
-        if not hidden:
-            return  # another thread was faster
-
-        sys.modules.update(hidden)
-        for index, entry in self._added_paths:
-            sys.path.insert(index, entry)
-        for index, finder in self._added_finders:
-            # A finder that was first becomes first again, and any other goes last.
-            sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
-        _set_variables(self._variables)
+def _ends_preloading(recorded: Import, current: Import, left_out: Collection[str], *, same_rank: bool) -> bool:
+    """Whether neither this import nor any later one can be repeated."""
+    if current.process != recorded.process:  # the script had changed sys.path, its directory or the like
+        return True
+    if recorded.package == "torch" and recorded.module in left_out:
+        return True
+    return not same_rank and current.variables != recorded.variables  # the values may depend on the rank
 
 
-def _set_variables(variables: Variables) -> None:
-    for name, value in variables.items():
-        if value is None:
-            env.drop(name)
-        else:
-            env.put(name, value)
+def _is_repeatable(recorded: Import, current: Import, left_out: Collection[str], *, same_rank: bool) -> bool:
+    """Whether the library would find here what it has found in the earlier attempt."""
+    if recorded.package in left_out or current.packages != recorded.packages:
+        return False
+
+    user_modules = recorded.own  # those that the script had loaded by then
+    if any(name in sys.modules for name in user_modules):  # the standby has another module of that name
+        return False
+    # Any other library may read the rank, or be patched by one of the user's modules.
+    return recorded.package in _SELF_CONTAINED or (same_rank and not user_modules)
 
 
 def _is_gpu_open() -> bool:

@@ -20,17 +20,38 @@ from zrun.watch.rank.context import RankContext
 from zrun.worker.startup.script_imports import imports_zrun
 
 _BEFORE_ANY_STEP: Final = -1
+"""The step number from which the seeds of the set-up are derived."""
 _STATES: Final[dict[str, Callable[[Any], object]]] = {
     "random": lambda _: random.getstate(),
     "numpy.random": lambda module: (module.get_state()[1].tobytes(), module.get_state()[2]),
     "torch": lambda module: bytes(module.get_rng_state().tolist()),
 }
+"""For each generator's module, the function that reads its state."""
 _on_api_use: list[Callable[[], object]] = []
 
 
-def generator_states() -> dict[str, object]:
-    """Return a comparable state of each generator that has been imported."""
-    return {name: state(sys.modules[name]) for name, state in _STATES.items() if name in sys.modules}
+def seed_script(rank: RankContext, arguments: list[str]) -> None:
+    """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
+    seed = int(env.get(env.SEED) or rank.settings.seed)
+    guard = Guard("detection of zrun imports", rank.warn)
+    seeded = bool(seed or rank.settings.seed_explicit)
+    if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
+        seeder = _Seeder(rank, seed)
+    else:
+        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
+        job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
+        seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
+        _on_api_use[:] = [partial(seeder.switch, seed)]
+
+    seeder.seed("random", random)
+    for name in ("numpy.random", "torch"):
+        when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
+
+
+def api_used() -> None:
+    """Switch to the job's seed when code that was loaded dynamically, and so was not scanned, uses zrun's API."""
+    while _on_api_use:
+        _on_api_use.pop()()
 
 
 class _Seeder:
@@ -65,25 +86,6 @@ def _identify(name: str, module: Any) -> object:
     return module.initial_seed() if name == "torch" else _STATES[name](module)
 
 
-def seed_script(rank: RankContext, arguments: list[str]) -> None:
-    """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
-    seed = int(env.get(env.SEED) or rank.settings.seed)
-    guard = Guard("detection of zrun imports", rank.warn)
-    seeded = bool(seed or rank.settings.seed_explicit)
-    if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, seed)
-    else:
-        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
-        job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
-        seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
-        _on_api_use[:] = [partial(seeder.switch, seed)]
-
-    seeder.seed("random", random)
-    for name in ("numpy.random", "torch"):
-        when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
-
-
-def api_used() -> None:
-    """Switch to the job's seed when code that was loaded dynamically, and so was not scanned, uses zrun's API."""
-    while _on_api_use:
-        _on_api_use.pop()()
+def generator_states() -> dict[str, object]:
+    """Return a comparable state of each generator that has been imported."""
+    return {name: state(sys.modules[name]) for name, state in _STATES.items() if name in sys.modules}

@@ -1,0 +1,145 @@
+"""Keeps the modules that a standby has preloaded out of sight, until the script imports one of them.
+
+They were imported as an earlier attempt had imported them. If the script begins differently this time, say with another
+CUDA_VISIBLE_DEVICES before `import torch`, the rank starts over in a new interpreter. Otherwise all modules come back
+at once, because they refer to each other. A difference that shows only later gets a warning.
+"""
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from zrun.core import env
+from zrun.watch.process import own_modules
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup.import_record import (
+    Import,
+    ImportRecord,
+    ProcessState,
+    Variables,
+    is_importing,
+    without_secrets,
+)
+
+
+@dataclass
+class ImportEffects:
+    """What the preloaded imports have done to the process, besides loading modules."""
+
+    paths: list[tuple[int, str]] = field(default_factory=list)
+    """The entries that the imports added to sys.path, with their positions."""
+    finders: list[tuple[int, Any]] = field(default_factory=list)
+    """The finders that the imports added to sys.meta_path, with their positions."""
+    variables: Variables = field(default_factory=dict)
+    """What the imports changed in the environment. The rank's own environment has replaced that since."""
+    late_variables: Variables = field(default_factory=dict)
+    """The same for torch's submodules. torch imports most of them only on first use, so these are set later."""
+    read_variables: set[str] = field(default_factory=set)
+
+    def remove_from_sys(self) -> None:
+        sys.path[:] = [entry for entry in sys.path if all(entry is not added for _, added in self.paths)]
+        sys.meta_path[:] = [finder for finder in sys.meta_path if all(finder is not added for _, added in self.finders)]
+
+    def restore(self) -> None:
+        for index, entry in self.paths:
+            sys.path.insert(index, entry)
+        for index, finder in self.finders:
+            # A finder that was first becomes first again, and any other goes last.
+            sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
+        env.change(self.variables)
+
+
+class HiddenImports:
+    """The import finder and loader for the `modules` that have been taken out of sys.modules.
+
+    `record` is the file with the earlier attempt's imports. `first` is the first that the standby has repeated, with
+    the state of the process before it.
+    """
+
+    def __init__(
+        self,
+        rank: RankContext,
+        modules: dict[str, ModuleType],
+        effects: ImportEffects,
+        first: Import,
+        record: Path,
+        start_over: Callable[[], None],
+    ) -> None:
+        self._rank = rank
+        self._hidden = modules
+        self._effects = effects
+        self._first = first
+        self._record = record
+        self._start_over = start_over
+        self._state = ProcessState(own_modules.script_dir())
+
+        self._must_set_late_variables = bool(effects.late_variables)
+        self._must_compare_variables = bool(effects.read_variables)
+        self._seen_steps: set[int] = set()
+
+    def install(self) -> None:
+        self._rank.pollers.extend((self._set_late_variables, self._compare_variables))
+        sys.meta_path.insert(0, self)
+
+    # Python calls these three in turn when the script imports a hidden module.
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if (module := self._hidden.get(name)) is None or not is_importing():
+            return None
+        first = self._first
+        if not self._rank.child and self._state.before(first.module) != first:  # a fork cannot start over
+            self._rank.warn(
+                f"before it imports {first.module}, the script does something other than in the previous attempt, "
+                "so it starts over without the standby's imports"
+            )
+            self._start_over()
+        return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        """Put all modules back. Python's `import` returns what it then finds in sys.modules."""
+        sys.modules[placeholder.__name__] = placeholder.__spec__.loader_state  # type: ignore[union-attr]
+        hidden, self._hidden = self._hidden, {}
+        if not hidden:
+            return  # another thread was faster
+
+        sys.modules.update(hidden)
+        self._effects.restore()
+
+    # The rank calls these two periodically. `at_boundary` says that a step or a phase has just ended.
+
+    def _set_late_variables(self, at_boundary: bool) -> None:
+        """Once the modules are back, set the variables of torch's submodules, unless the script has set them."""
+        if at_boundary and self._must_set_late_variables and not self._hidden:
+            self._must_set_late_variables = False
+            changed = self._state.variables()
+            env.change({name: value for name, value in self._effects.late_variables.items() if name not in changed})
+
+    def _compare_variables(self, at_boundary: bool) -> None:
+        """Once the training is under way, check that the script has set its variables as in the earlier attempt."""
+        heartbeat = self._rank.heartbeat
+        if not at_boundary or not self._must_compare_variables or heartbeat is None:
+            return
+        if step := heartbeat.completed():
+            self._seen_steps.add(step)
+        if len(self._seen_steps) > 1:  # the first may be the one that the script resumed from
+            self._must_compare_variables = False
+            self._warn_of_variables(without_secrets(self._state.variables()))
+
+    def _warn_of_variables(self, current: Variables) -> None:
+        recorded = ImportRecord.read(self._record).variables
+        if recorded is None:
+            return
+        differing = {name for name, _ in current.items() ^ recorded.items()}
+        read = self._effects.read_variables - self._effects.variables.keys()
+        if names := sorted(differing & read):
+            self._rank.warn(
+                f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
+                "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"
+            )
