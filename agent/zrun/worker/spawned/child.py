@@ -4,8 +4,8 @@ The worker gets a context of its own, with a heartbeat that nobody reads. If it 
 replaces that context with a rank's. `current_rank()` returns neither, so to Session and the frameworks' adapters this
 stays a process without an agent.
 
-"Its rank" is the script's process, which describes the worker in a `WorkerStart` (starts.py). The *tracker* follows the
-files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run directory
+"Its rank" is the script's process, which describes the worker in a `WorkerStart` (new_workers.py). The *tracker* follows
+the files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run directory
 from which a later attempt learns what to resume from.
 """
 
@@ -13,7 +13,7 @@ import os
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 # The features of the hook table that count steps and track saves.
-_FEATURES: Final = (
+_TRACKING_FEATURES: Final = (
     "checkpoint-tracking",
     "resume-option",
     "steps",
@@ -108,7 +108,12 @@ class WorkerContext(RankContext):
         )
 
 
-_current: list[tuple[WorkerContext, WorkerStart]] = []
+class _SetUp(NamedTuple):
+    context: WorkerContext
+    start: WorkerStart
+
+
+_current: list[_SetUp] = []
 """This process's latest context and what it was set up with, as the only entry."""
 
 
@@ -132,7 +137,9 @@ def set_up(start: WorkerStart) -> None:
 
 def own_start() -> WorkerStart | None:
     """Return this process's WorkerStart, or None if it has none, or has only inherited its parent's by a fork."""
-    return next((start for worker, start in _current if not worker.child), None)
+    if not _current or _current[0].context.child:
+        return None
+    return _current[0].start
 
 
 def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
@@ -149,11 +156,12 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         spawned=True,
     )
 
-    for previous_context, _ in _current:
+    if _current:
+        previous_context = _current[0].context
         previous_context.forget()
         worker.part(GroupTimeouts).adopt(previous_context.part(GroupTimeouts))
     os.register_at_fork(after_in_child=worker.forget)
-    _current[:] = [(worker, start)]
+    _current[:] = [_SetUp(worker, start)]
     return worker
 
 
@@ -165,7 +173,7 @@ def last_step_of_attempt(start: WorkerStart) -> int | None:
     """
     if start.handover is None:  # saves are not tracked
         return start.trained_until
-    ((worker, _),) = _current
+    worker = _current[0].context
     ledger = Ledger(Path(env.get(env.ATTEMPT_DIR)).parent, worker.attempt, worker.rank, worker.warn)
     step = history.last_step(ledger.read(), worker.attempt)
     return None if step is None else max(step, start.trained_until or 0)
@@ -184,9 +192,11 @@ def report_reads(start: WorkerStart, names: list[str]) -> None:
 
 def install(worker: WorkerContext, start: WorkerStart, features: list[str]) -> None:
     """Install these features, and those that track saves if the script has them."""
-    hook_installer.install_in_worker(worker, features if start.handover is None else [*features, *_FEATURES])
     if start.handover is None:  # saves are not tracked
+        hook_installer.install_in_worker(worker, features)
         return
+
+    hook_installer.install_in_worker(worker, [*features, *_TRACKING_FEATURES])
     from zrun.restart.script_saves import hooks
 
     if (tracker := hooks.current()) is not None:

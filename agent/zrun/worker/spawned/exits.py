@@ -26,7 +26,7 @@ _guard: Final = Guard("the report of the workers' exits", partial(patches.warn_o
 
 
 def hook_signals(hooks: Patches) -> None:
-    hooks.listen(_guard.wrap(_report_signal))
+    hooks.listen(_guard.wrap(_on_audit_event))
 
 
 def hook_multiprocessing(hooks: Patches) -> None:
@@ -46,16 +46,20 @@ def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
         _note(RankEventKind.CHILD_EXITED, pid=process.pid, exit_code=process.returncode)
 
 
-def _report_signal(event: str, arguments: tuple[Any, ...]) -> None:
-    """Report an audit event for a signal, or for a new command, which could be `kill`."""
-    if event not in ("os.kill", "os.killpg"):
-        if has_spawned_group() and not _is_rank(os.getpid()):
-            _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))
-        return
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Report a signal, or else a new command, which could be `kill`."""
+    if event in ("os.kill", "os.killpg"):
+        pid, number = arguments
+        _report_signal(pid, number, is_for_many=event == "os.killpg" or pid <= 0)
+    elif has_spawned_group() and not _is_rank(os.getpid()):
+        _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))
 
-    pid, number = arguments
-    is_for_many = event == "os.killpg" or pid <= 0
-    if number and (has_spawned_group() if is_for_many else _is_rank(pid)):
+
+def _report_signal(pid: int, number: int, *, is_for_many: bool) -> None:
+    if not number:  # signal 0 only asks whether the process exists
+        return
+    may_reach_rank = has_spawned_group() if is_for_many else _is_rank(pid)
+    if may_reach_rank:
         with suppress(ValueError):  # a real-time signal has no name
             name = signal.Signals(number).name
             _note(RankEventKind.SIGNAL_SENT, pid=0 if is_for_many else pid, name=name, sender=os.getpid())

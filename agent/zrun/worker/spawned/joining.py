@@ -27,7 +27,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.spawned import exits
 
 if TYPE_CHECKING:
-    from zrun.worker.spawned.member import Membership
+    from zrun.worker.spawned.member import Membership, ScriptMembership
 
 _MAX_READS: Final = 2000
 
@@ -38,7 +38,7 @@ class _Process:
     def __init__(self) -> None:
         self.is_hooked = False
         self._guard = Guard("watching of the script's own ranks", partial(patches.warn_once, "joining"))
-        self._membership: Membership | None = None
+        self._membership: Membership | ScriptMembership | None = None
         self._reads: dict[str, None] = {}
         """The files that the process has read, as an ordered set. It may load a checkpoint before the group exists."""
 
@@ -65,7 +65,7 @@ class _Process:
         for module_name in FEATURES[name].modules:
             when_imported(module_name, self._guard.wrap(acquire))
 
-    def _current(self) -> "Membership | None":
+    def _current(self) -> "Membership | ScriptMembership | None":
         """Return this process's membership. A forked child is no member, whatever its parent is."""
         if self._membership is not None and self._membership.pid == os.getpid():
             return self._membership
@@ -77,9 +77,9 @@ class _Process:
         if membership is None:
             if not env.get(env.INVITATION):
                 return
-            from zrun.worker.spawned.member import Membership
+            from zrun.worker.spawned.member import new_membership
 
-            membership = Membership(Path(env.get(env.INVITATION)))
+            membership = new_membership(Path(env.get(env.INVITATION)))
 
         # Copy the list first, because `prepare` reads files too.
         reads = list(self._reads)

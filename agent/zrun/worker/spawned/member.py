@@ -2,6 +2,9 @@
 
 The process gets a new context, with its number in the group, the layer `watch`, and the tracking of its saves. It keeps
 its parent, and its handling of SIGTERM, with which the script may end it. agent/decisions/spawned.py is the other side.
+
+joining.py calls a membership's `prepare` before each `init_process_group`, `join` after it, `leave` once the group is
+destroyed, and `end` when the process's function is over.
 """
 
 import atexit
@@ -49,44 +52,40 @@ _RANK_FEATURES: Final = [
 ]
 
 
+def new_membership(invitation: Path) -> "Membership | ScriptMembership":
+    script = armed_rank()  # None in any process below the script
+    return Membership(invitation) if script is None else ScriptMembership(script)
+
+
 class Membership:
-    """One process's part in the script's process groups.
+    """The part that a process below the script has in the script's process groups.
 
-    joining.py calls `prepare` before each `init_process_group`, `join` after it, `leave` once the group is destroyed,
-    and `end` when the process's function is over. There are three kinds of process:
-
-        the script itself   `_script` is its context. It is a rank already, and only tells the agent of the group.
-        a future rank       `_start` has what it needs from the script, and `_rank` is its context once it has joined.
-        a helper            It has neither, and stays as it is.
-
-    A worker, as of mp.spawn, gets its WorkerStart as it starts. Any other process reads one from the *invitation*, a
-    file that starts.py removes once the script trains by itself. A process that finds none is a helper.
+    To become a rank, it needs a WorkerStart from the script. A worker, as of mp.spawn, gets that as it starts. Any
+    other process reads it from the *invitation*, a file that the script removes once it trains by itself. A process
+    without a WorkerStart is a helper, and stays as it is.
     """
 
     def __init__(self, invitation: Path) -> None:
         self.pid = os.getpid()
         self._invitation = invitation
-        self._script = armed_rank()
         self._start: WorkerStart | None = None
         self._rank: WorkerContext | None = None
+        """The process's context, once it has joined a group."""
         self._lock: SaverLock | None = None
         """While the process is in a group, this checks whether another group saves at the same time."""
         self._stop_watching: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
         """Find this process's WorkerStart, if it may become a rank, and set it up unless that has been done."""
-        if self._script is not None:
-            return
         # The script has called a launcher such as torchrun, so zrun will not restart it. Its children stay helpers.
         if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
             self._start = None
             return
-        # A worker has been set up already, when it started.
-        if self._start is None and (start := child.own_start()) is not None:
-            self._start = start
-            return
 
         if self._start is None:
+            self._start = child.own_start()
+            if self._start is not None:
+                return  # a worker, which was set up when it started
             self._start = self._read_invitation()
             if self._start is None:
                 return
@@ -107,32 +106,12 @@ class Membership:
 
     def join(self, reads: list[str]) -> None:
         """Become a rank of the group that has just formed. `reads` are the files that the process has read so far."""
-        distributed = sys.modules["torch.distributed"]
-        number = distributed.get_rank()
-        size = distributed.get_world_size()
-        if self._script is not None:
-            self._join_as_script(self._script, number, size)
-        elif self._start is not None:
-            self._join_as_child(self._start, number, size)
+        if self._start is not None:
+            distributed = sys.modules["torch.distributed"]
+            self._become_rank(self._start, distributed.get_rank(), distributed.get_world_size())
             child.report_reads(self._start, reads)
 
-    def _join_as_script(self, script: RankContext, number: int, size: int) -> None:
-        from zrun.watch.collectives import recorder
-
-        # Nothing changes if the job has several ranks anyway, or if the group has no other member.
-        if script.world_size > 1 or size == 1:
-            return
-        if number:
-            if script_children.living_workers():
-                script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
-            return
-
-        recorder.count_anew(script)  # the new peers number their collectives from 1, so the script must too
-        script.has_own_peers = True
-        self._lock = _follow_saves()
-        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
-
-    def _join_as_child(self, start: WorkerStart, number: int, size: int) -> None:
+    def _become_rank(self, start: WorkerStart, number: int, size: int) -> None:
         """Make this process rank `number` of `size`.
 
         1. `admission.announce` creates a heartbeat block, and tells the agent of the new rank.
@@ -171,8 +150,8 @@ class Membership:
         if self._lock is not None:
             self._lock.release()
             self._lock = None
-        if (rank := self._script or self._rank) is not None:
-            rank.note(RankEventKind.LEFT_GROUP)
+        if self._rank is not None:
+            self._rank.note(RankEventKind.LEFT_GROUP)
 
     def end(self, error: BaseException | None) -> None:
         """Report how the process's function or script has ended."""
@@ -196,6 +175,47 @@ class Membership:
         trace = getattr(error, "__traceback__", None)
         # Only an uncaught exception has a traceback that begins in the outermost frame.
         self.end(error if trace is not None and trace.tb_frame.f_back is None else None)
+
+
+class ScriptMembership:
+    """The script's own part in its groups. It is a rank already, and only tells the agent of them."""
+
+    def __init__(self, script: RankContext) -> None:
+        self.pid = os.getpid()
+        self._script = script
+        self._lock: SaverLock | None = None
+
+    def prepare(self) -> None:
+        """Do nothing, because the script is set up."""
+
+    def join(self, _reads: list[str]) -> None:
+        from zrun.watch.collectives import recorder
+
+        script = self._script
+        distributed = sys.modules["torch.distributed"]
+        number = distributed.get_rank()
+        size = distributed.get_world_size()
+        # Nothing changes if the job has several ranks anyway, or if the group has no other member.
+        if script.world_size > 1 or size == 1:
+            return
+        if number:
+            if script_children.living_workers():
+                script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
+            return
+
+        recorder.count_anew(script)  # the new peers number their collectives from 1, so the script must too
+        script.has_own_peers = True
+        self._lock = _follow_saves()
+        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
+
+    def leave(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
+            self._lock = None
+        self._script.note(RankEventKind.LEFT_GROUP)
+
+    def end(self, _error: BaseException | None) -> None:
+        """Do nothing, because the script's end is reported like any rank's."""
 
 
 def _follow_saves() -> SaverLock | None:
