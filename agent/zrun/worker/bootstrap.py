@@ -11,12 +11,9 @@ import importlib
 import os
 import signal
 import sys
-import threading
-import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks.layers import layers_in_use
@@ -25,32 +22,25 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.strings.secret_references import reveal_variables, reveal_words
 from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.watch import hook_installer
-from zrun.watch.errors import hook_frames
 from zrun.watch.errors import report as errors_report
-from zrun.watch.errors.interruptions import retry_if_interrupted
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.process.script_children import ScriptChildren
 from zrun.watch.rank.context import RankContext, arm
 from zrun.watch.rank.marked_stream import MarkedStream
-from zrun.watch.rank.metrics import recorder_of
-from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.script_hooks import script_hooks_of
+from zrun.worker import script_end
 from zrun.worker.command.host import Host
-from zrun.worker.script import load_module, load_script, without_our_frames
+from zrun.worker.script import load_module, load_script
 from zrun.worker.spawned import admission
 from zrun.worker.startup import (
     descriptors,
     import_record,
     launcher_variables,
-    open_files,
     output,
     script_globals,
     seeds,
 )
-
-_QUICK_FLUSH_S: Final = 0.1
-_SLOW_FLUSH_S: Final = 1.0
 
 
 def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | None = None) -> None:
@@ -101,17 +91,19 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         if refusal := hooks.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
+        # The script may have a timer whose SIGALRM handler raises, to limit its run time. If that interrupts the
+        # report, turn the timer off and try again.
         try:
-            ending = _handle_uncaught(rank, host, error)
-        except Exception:  # the script's timer handler raised before the report was written
+            ending = script_end.handle_uncaught(rank, host, error)
+        except Exception:
             try:  # must be inline: the timer may fire again, and a function call would run its handler first
                 signal.setitimer(signal.ITIMER_REAL, 0)
             except Exception:  # noqa: S110 - the timer is now off
                 pass
-            ending = _handle_uncaught(rank, host, error)
+            ending = script_end.handle_uncaught(rank, host, error)
     else:
         ending = None
-        _report_finished(rank)
+        script_end.report_finished(rank)
 
     atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
     if is_added and isinstance(ending, SystemExit) and ending.code and rank.has_flag(Flag.FINISHED):
@@ -145,14 +137,42 @@ def _start_rank(arguments: list[str]) -> RankContext:
 
     if env.get(env.CHECKPOINT_DIR):
         env.put(env.RESUME_STEP, "0")  # unless zrun.state finds a checkpoint
-    if rank.heartbeat is not None:
+    has_agent = rank.heartbeat is not None
+    if has_agent:
         rank.script_caller = main.__code__  # the frame at which the user's part of a stack ends
         atexit.register(script_globals.release_at_teardown)
     for layer in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
         importlib.import_module(f"zrun.{layer}").install(rank)
-    if rank.heartbeat is not None:
+    if has_agent:
         hook_installer.install(rank)  # for all layers at once, because the table's order nests their wrappers
     return rank
+
+
+def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:
+    """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
+    # torchrun fills in this placeholder, but a standby starts without torchrun, and so does the replay of a batch.
+    arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
+    # The stored command has placeholders for its secrets. Put their values back.
+    arguments = reveal_words(arguments, env.snapshot())
+    folder = env.get(env.ATTEMPT_DIR)
+    has_agent = rank.heartbeat is not None and bool(folder)
+    if not has_agent:
+        env.change(reveal_variables(env.without_own(env.snapshot())))  # otherwise the agent has done this
+        return arguments
+
+    launcher_variables.apply(rank)
+    descriptors.prepare(rank)
+    # These signals were ignored where the user typed the command, as under nohup.
+    for number in env.get(env.IGNORED_SIGNALS).split():
+        signal.signal(int(number), signal.SIG_IGN)
+    env.drop(env.IGNORED_SIGNALS)
+
+    host.prepare(arguments)
+    hooks = script_hooks_of(rank)
+    children = ScriptChildren(rank, hooks.workers_have_stepped)
+    rank.pollers.append(host.unless_launching(children.poll))
+    rank.pollers.append(children.poll_wait)
+    return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
 
 
 def _load(arguments: list[str]) -> Callable[[], None]:
@@ -177,104 +197,3 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
         with Guard("import tracking", rank.warn):
             record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
             rank.pollers.append(import_record.ImportRecorder(rank, record).poll)
-
-
-def _report_finished(rank: RankContext, status: int = 0) -> None:
-    rank.over = True
-    script_kinds_of(rank).warn()
-    errors_report.send_finished(rank, status)
-
-
-def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
-    """Report `error` and print it as Python would. Return the exception that ends the process."""
-    # A refusal is an error of zrun's that replaces the script's outcome in the report, such as a refused resume.
-    refusal: BaseException | None = None
-    # An *own exit* is a deliberate exit of a command such as `zrun python tool.py`, whose status is passed on.
-    if errors_report.is_own_exit(error) or errors_report.exit_code_of(error) == 0:
-        refusal = script_hooks_of(rank).refusal(error)
-    elif errors_report.is_failure(error):
-        refusal = host.failure() or script_hooks_of(rank).refusal(error)
-    if refusal:
-        error.__traceback__ = without_our_frames(error)
-    retry_if_interrupted(partial(_report_exit, rank, refusal or error))
-
-    if isinstance(error, SystemExit):
-        return SystemExit(error.code or 1) if refusal else error
-
-    try:
-        sys.excepthook(type(error), error, error.__traceback__)
-        if sys.version_info < (3, 11):  # its tracebacks omit notes, which hold the hints of zrun's errors
-            sys.stderr.writelines(f"{note}\n" for note in getattr(error, "__notes__", ()))
-    except Exception:  # the user's excepthook failed: print both errors, as Python does
-        traceback.print_exc()
-        traceback.print_exception(error)
-
-    if isinstance(error, KeyboardInterrupt):
-        sys.excepthook = lambda *_: None  # it has been printed
-        return KeyboardInterrupt()
-    return SystemExit(1)
-
-
-def _report_exit(rank: RankContext, error: BaseException) -> None:
-    error.__traceback__ = without_our_frames(error)
-    for chained_error in errors_report.chain(error):
-        hook_frames.remove_from(chained_error)
-    if errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error):
-        _report_finished(rank, errors_report.exit_code_of(error))
-    elif errors_report.is_failure(error) and not rank.child:
-        for listener in script_hooks_of(rank).failed:
-            listener(error)
-        errors_report.send_final(rank, error, partial(_flush_files, rank, error))
-        errors_report.write_error_file(error)
-
-
-def _flush_files(rank: RankContext, error: BaseException) -> None:
-    """Flush the script's files before the final error report, which makes the agent end the attempt.
-
-    If flushing is slow, send a preliminary report and mark it as fatal, so that other ranks do not wait for the disk.
-    """
-    if rank.heartbeat is None:
-        return  # Python flushes them at exit
-    rank.over = True
-    recorder_of(rank).flush()
-    # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
-    with contextlib.suppress(Exception):
-        flush = _start_flush()
-        flush.join(_QUICK_FLUSH_S)
-        if flush.is_alive():
-            errors_report.send(rank, error, final=False)
-            rank.note(RankEventKind.LEAVING)
-            flush.join(_SLOW_FLUSH_S)
-
-
-def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:
-    """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
-    # torchrun fills in this placeholder, but standbys and replays start without it.
-    arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
-    # The stored command has placeholders for its secrets. Put their values back.
-    arguments = reveal_words(arguments, env.snapshot())
-    folder = env.get(env.ATTEMPT_DIR)
-    if rank.heartbeat is None or not folder:
-        env.change(reveal_variables(env.without_own(env.snapshot())))  # a replay has no agent to do this
-        return arguments
-
-    launcher_variables.apply(rank)
-    descriptors.prepare(rank)
-    # These signals were ignored where the user typed the command, as under nohup.
-    for number in env.get(env.IGNORED_SIGNALS).split():
-        signal.signal(int(number), signal.SIG_IGN)
-    env.drop(env.IGNORED_SIGNALS)
-
-    host.prepare(arguments)
-    hooks = script_hooks_of(rank)
-    children = ScriptChildren(rank, hooks.workers_have_stepped)
-    rank.pollers.append(host.unless_launching(children.poll))
-    rank.pollers.append(children.poll_wait)
-    return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
-
-
-def _start_flush() -> threading.Thread:
-    """Flush on a new thread, because a file system may not respond. Raises RuntimeError at the thread limit."""
-    thread = threading.Thread(target=open_files.flush_all, name="zrun-open-files", daemon=True)
-    thread.start()
-    return thread

@@ -1,0 +1,117 @@
+"""Reports how the script has ended, and prints an uncaught exception as Python would.
+
+    the script                                          the agent is told
+    returns, exits with 0, or chooses its own status    that the rank has finished
+    raises, or exits in any other way                   the error
+    is ended by the agent                               nothing
+
+Only a command such as `zrun python tool.py` may choose its status, which zrun then passes on. In the first two cases,
+zrun may have an error of its own to report instead, such as a resume that it has refused.
+"""
+
+import contextlib
+import sys
+import threading
+import traceback
+from functools import partial
+from typing import Final
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.watch.errors import hook_frames
+from zrun.watch.errors import report as errors_report
+from zrun.watch.errors.interruptions import retry_if_interrupted
+from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.watch.script_hooks import script_hooks_of
+from zrun.worker.command.host import Host
+from zrun.worker.script import without_our_frames
+from zrun.worker.startup import (
+    open_files,
+)
+
+_QUICK_FLUSH_S: Final = 0.1
+_SLOW_FLUSH_S: Final = 1.0
+
+
+def report_finished(rank: RankContext, status: int = 0) -> None:
+    rank.over = True  # later exceptions, as in exit handlers, are not reported
+    script_kinds_of(rank).warn()
+    errors_report.send_finished(rank, status)
+
+
+def handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
+    """Report `error` and print it as Python would. Return the exception that ends the process."""
+    zruns_error = _find_zruns_error(rank, host, error)
+    if zruns_error:
+        error.__traceback__ = without_our_frames(error)
+    retry_if_interrupted(partial(_report_exit, rank, zruns_error or error))
+
+    if isinstance(error, SystemExit):
+        return SystemExit(error.code or 1) if zruns_error else error
+
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+        if sys.version_info < (3, 11):  # its tracebacks omit notes, which hold the hints of zrun's errors
+            sys.stderr.writelines(f"{note}\n" for note in getattr(error, "__notes__", ()))
+    except Exception:  # the user's excepthook failed: print both errors, as Python does
+        traceback.print_exc()
+        traceback.print_exception(error)
+
+    if isinstance(error, KeyboardInterrupt):
+        sys.excepthook = lambda *_: None  # it has been printed
+        return KeyboardInterrupt()
+    return SystemExit(1)
+
+
+def _has_finished(error: BaseException) -> bool:
+    return errors_report.exit_code_of(error) == 0 or errors_report.is_own_exit(error)
+
+
+def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
+    """Return the error to report in place of the script's outcome, if any."""
+    if _has_finished(error):
+        return script_hooks_of(rank).refusal(error)
+    if errors_report.is_failure(error):
+        # The host has an error for a command that has failed after it ran a launcher, and so must not be restarted.
+        return host.failure() or script_hooks_of(rank).refusal(error)
+    return None
+
+
+def _report_exit(rank: RankContext, error: BaseException) -> None:
+    error.__traceback__ = without_our_frames(error)
+    for chained_error in errors_report.chain(error):
+        hook_frames.remove_from(chained_error)
+    if _has_finished(error):
+        report_finished(rank, errors_report.exit_code_of(error))
+    elif errors_report.is_failure(error) and not rank.child:  # a fork's failure is not the rank's
+        for listener in script_hooks_of(rank).failed:
+            listener(error)
+        errors_report.send_final(rank, error, partial(_flush_files, rank, error))
+        errors_report.write_error_file(error)
+
+
+def _flush_files(rank: RankContext, error: BaseException) -> None:
+    """Flush the script's files before the final error report, which makes the agent end the attempt.
+
+    If flushing is slow, send a preliminary report and mark it as fatal, so that other ranks do not wait for the disk.
+    """
+    if rank.heartbeat is None:
+        return  # there is no agent, and Python flushes them at exit
+    rank.over = True
+    recorder_of(rank).flush()
+    # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
+    with contextlib.suppress(Exception):
+        flush = _start_flush()
+        flush.join(_QUICK_FLUSH_S)
+        if flush.is_alive():
+            errors_report.send(rank, error, final=False)
+            rank.note(RankEventKind.LEAVING)
+            flush.join(_SLOW_FLUSH_S)
+
+
+def _start_flush() -> threading.Thread:
+    """Flush on a new thread, because a file system may not respond. Raises RuntimeError at the thread limit."""
+    thread = threading.Thread(target=open_files.flush_all, name="zrun-open-files", daemon=True)
+    thread.start()
+    return thread
