@@ -39,7 +39,7 @@ from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.watch.objects.shards import Replication, Shard
-from zrun.watch.rank import consensus
+from zrun.watch.rank import consensus, rank_values
 from zrun.watch.rank.tree import neighbours
 
 HIDDEN, WIDE, VOCABULARY, LAYERS = 8192, 28672, 128256, 80
@@ -163,8 +163,8 @@ class Job:
         for rank, model in enumerate(self.models):
             value = self._imitate(values[model], model, rank) if rank != model else None
             text = texts[model] if value is None else json.dumps(value).encode()
-            consensus._extend(held.setdefault(text, []), [rank, rank + 1])  # noqa: SLF001
-        return consensus._pack(held)  # noqa: SLF001
+            rank_values.extend_runs(held.setdefault(text, []), [rank, rank + 1])
+        return rank_values.pack(held)
 
     def _imitate(self, value, model, rank):
         """What `rank` sends in place of its model's value, or None if that is the same."""

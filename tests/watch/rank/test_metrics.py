@@ -10,7 +10,8 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.records import read_records
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.metrics import LASTING_STEPS, MetricRecorder
+from zrun.watch.rank.loss_watch import LASTING_STEPS
+from zrun.watch.rank.metrics import MetricRecorder
 
 
 @pytest.fixture

@@ -2,29 +2,26 @@
 
 Every exchange is one pass up a tree of the ranks (tree.py) and one pass down. Equal values are merged on the way, so a
 message grows with the number of different values and not with the number of ranks. A single rank sends nothing.
+
+The messages of rank_values.py map each value's JSON text to its ranks, as *runs*: [0, 3] means ranks 0 to 2.
 """
 
 import json
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import Any, Final
+from typing import Any
 
 import torch.distributed as dist
 
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.meetings import meeting
+from zrun.watch.rank import rank_values
+from zrun.watch.rank.rank_values import to_json
 from zrun.watch.rank.tree import Channel, disconnect, neighbours, open_channel
 
 __all__ = ["Consensus", "disconnect", "is_lost_peer"]
-
-_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
-_RanksByValue = dict[bytes, list[int]]
-"""Maps the JSON text of each value to the ranks that have it.
-
-The ranks are listed as the start and the stop of each consecutive run: [0, 2, 5, 6] means ranks 0, 1 and 5.
-"""
 
 
 class Consensus:
@@ -58,70 +55,6 @@ class Consensus:
             with meeting():
                 channel, self._channel_number = open_channel(rank, world_size, lasting=lasting)
         self._channel = channel
-
-    def on_any_rank(self, own: object) -> bool:
-        """Whether `own` is true on any rank."""
-        return any(self.numbers(bool(own)))
-
-    def gather(self, value: Any) -> list[Any]:
-        """Every rank's value, by rank, on every rank. Ranks with equal values share one object."""
-        return _by_rank(self._exchange("gather", self._own_message(value), _merge), self.world_size)
-
-    def distinct(self, value: Any) -> list[tuple[Any, int]]:
-        """The different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
-
-        def first_holders(messages: list[bytes]) -> bytes:
-            return _pack({text: [runs[0], runs[0] + 1] for text, runs in _unpack(_merge(messages)).items()})
-
-        held = _unpack(self._exchange("distinct", self._own_message(value), first_holders))
-        return [(json.loads(text), runs[0]) for text, runs in held.items()]
-
-    def gather_on_rank_zero(self, value: Any) -> list[Any]:
-        """Like `gather` on rank 0, and a None for each rank elsewhere. Use it for large values."""
-
-        def for_rank_zero(held: bytes, ranks: range) -> bytes:
-            return held if ranks.start == 0 else b""
-
-        message = self._exchange("collect", self._own_message(value), _merge, for_rank_zero)
-        return _by_rank(message, self.world_size)
-
-    def scatter(self, values: Sequence[Any]) -> Any:
-        """This rank's item of rank 0's `values`; what the others pass is ignored. One object is encoded only once."""
-        held: _RanksByValue = {}
-        texts: dict[int, bytes] = {}
-        for rank, value in enumerate(values if self.rank == 0 else ()):
-            if id(value) not in texts:
-                texts[id(value)] = _encode(value).encode()
-            _extend(held.setdefault(texts[id(value)], []), [rank, rank + 1])
-        # On the way up, rank 0 keeps only its own message. On the way down, each subtree gets only its values.
-        (text,) = _unpack(self._exchange("scatter", _pack(held), _first, _restrict))
-        return json.loads(text)
-
-    def numbers(self, number: int) -> list[int]:
-        """Gather one integer per rank."""
-        return self.gather(int(number))
-
-    def largest(self, values: Sequence[float]) -> list[float]:
-        """The element-wise maximum over all ranks."""
-
-        def maxima(messages: list[bytes]) -> bytes:
-            return _encode([max(column) for column in zip(*map(json.loads, messages), strict=True)]).encode()
-
-        return list(json.loads(self._exchange("largest", _encode([*map(float, values)]).encode(), maxima)))
-
-    def broadcast_from_rank_zero(self, value: Any) -> Any:
-        """Rank 0's value on every rank; what the others pass is ignored."""
-        return json.loads(self._exchange("broadcast", b"" if self.rank else _encode(value).encode(), _first))
-
-    def problems(self, problem: str | None) -> dict[int, str]:
-        """Gather the error messages by rank. The result is empty if no rank has one."""
-        message = self._exchange("problems", b"" if problem is None else self._own_message(problem), _merge)
-        texts = _by_rank(message, self.world_size) if message else []
-        return {rank: text for rank, text in enumerate(texts) if text is not None}
-
-    def _own_message(self, value: Any) -> bytes:
-        """Return the message which says that this rank has `value`."""
-        return _pack({_encode(value).encode(): [self.rank, self.rank + 1]})
 
     def _exchange(
         self,
@@ -162,62 +95,65 @@ class Consensus:
                 channel.send(subtree.start, label + select(message, subtree))
         return select(message, range(self.rank, self.rank + 1))
 
+    def _own_message(self, value: Any) -> bytes:
+        """Return the message which says that this rank has `value`."""
+        return rank_values.pack({to_json(value).encode(): [self.rank, self.rank + 1]})
 
-def _pack(held: _RanksByValue) -> bytes:
-    """Encode a message, with one line for each value. JSON escapes the tabs and newlines within a value.
+    def on_any_rank(self, own: object) -> bool:
+        """Whether `own` is true on any rank."""
+        return any(self.numbers(bool(own)))
 
-    If ranks 0 to 2 have "a" and rank 3 has "b", the lines are `[0,3]<tab>"a"` and `[3,4]<tab>"b"`.
-    """
-    return b"\n".join(b"%b\t%b" % (_encode(runs).encode(), text) for text, runs in held.items())
+    def gather(self, value: Any) -> list[Any]:
+        """Every rank's value, by rank, on every rank. Ranks with equal values share one object."""
+        message = self._exchange("gather", self._own_message(value), rank_values.merge)
+        return rank_values.by_rank(message, self.world_size)
 
+    def distinct(self, value: Any) -> list[tuple[Any, int]]:
+        """The different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
+        message = self._exchange("distinct", self._own_message(value), rank_values.merge_lowest)
+        return [(json.loads(text), runs[0]) for text, runs in rank_values.unpack(message).items()]
 
-def _unpack(message: bytes) -> _RanksByValue:
-    lines = [line.split(b"\t") for line in message.splitlines()]
-    return dict(zip((text for _, text in lines), _parse_all(runs for runs, _ in lines), strict=True))
+    def gather_on_rank_zero(self, value: Any) -> list[Any]:
+        """Like `gather` on rank 0, and a None for each rank elsewhere. Use it for large values."""
 
+        def for_rank_zero(combined: bytes, ranks: range) -> bytes:
+            return combined if ranks.start == 0 else b""
 
-def _parse_all(texts: Iterable[bytes]) -> list[Any]:
-    """Parse JSON texts as one array, because one call of the parser is much faster than thousands."""
-    return list(json.loads(b"[%b]" % b",".join(texts)))
+        message = self._exchange("collect", self._own_message(value), rank_values.merge, for_rank_zero)
+        return rank_values.by_rank(message, self.world_size)
 
+    def scatter(self, values: Sequence[Any]) -> Any:
+        """This rank's item of rank 0's `values`; what the others pass is ignored. One object is encoded only once."""
+        message = rank_values.from_list(values if self.rank == 0 else ())
+        # On the way up, rank 0 keeps only its own message. On the way down, each subtree gets only its values.
+        (text,) = rank_values.unpack(self._exchange("scatter", message, _first, rank_values.restrict))
+        return json.loads(text)
 
-def _extend(runs: list[int], later: list[int]) -> None:
-    """Append runs of ranks, and join the two in the middle if they touch."""
-    if runs and runs[-1] == later[0]:
-        runs[-1:] = later[1:]
-    else:
-        runs += later
+    def numbers(self, number: int) -> list[int]:
+        """Gather one integer per rank."""
+        return self.gather(int(number))
+
+    def largest(self, values: Sequence[float]) -> list[float]:
+        """The element-wise maximum over all ranks."""
+
+        def maxima(messages: list[bytes]) -> bytes:
+            return to_json([max(column) for column in zip(*map(json.loads, messages), strict=True)]).encode()
+
+        return list(json.loads(self._exchange("largest", to_json([*map(float, values)]).encode(), maxima)))
+
+    def broadcast_from_rank_zero(self, value: Any) -> Any:
+        """Rank 0's value on every rank; what the others pass is ignored."""
+        return json.loads(self._exchange("broadcast", b"" if self.rank else to_json(value).encode(), _first))
+
+    def problems(self, problem: str | None) -> dict[int, str]:
+        """Gather the error messages by rank. The result is empty if no rank has one."""
+        message = self._exchange("problems", b"" if problem is None else self._own_message(problem), rank_values.merge)
+        texts = rank_values.by_rank(message, self.world_size) if message else []
+        return {rank: text for rank, text in enumerate(texts) if text is not None}
 
 
 def _first(messages: list[bytes]) -> bytes:
     return messages[0]
-
-
-def _merge(messages: list[bytes]) -> bytes:
-    held: _RanksByValue = {}
-    for message in messages:
-        for text, runs in _unpack(message).items():
-            _extend(held.setdefault(text, []), runs)
-    return _pack(held)
-
-
-def _restrict(message: bytes, ranks: range) -> bytes:
-    """Return the part of a message that concerns `ranks`."""
-    held: _RanksByValue = {}
-    for text, runs in _unpack(message).items():
-        for start, stop in zip(runs[::2], runs[1::2], strict=True):
-            if start < ranks.stop and ranks.start < stop:
-                held.setdefault(text, []).extend((max(start, ranks.start), min(stop, ranks.stop)))
-    return _pack(held)
-
-
-def _by_rank(message: bytes, world_size: int) -> list[Any]:
-    held = _unpack(message)
-    values: list[Any] = [None] * world_size
-    for value, runs in zip(_parse_all(held), held.values(), strict=True):
-        for start, stop in zip(runs[::2], runs[1::2], strict=True):
-            values[start:stop] = [value] * (stop - start)
-    return values
 
 
 def is_lost_peer(error: Exception) -> bool:

@@ -15,7 +15,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import torch.distributed as dist
@@ -50,6 +50,22 @@ class DataParallel:
     size: int
 
 
+class _Wrapper(NamedTuple):
+    """DDP or FSDP around a module."""
+
+    averaging_axes: list[Axis]
+    """The dimensions over which it averages gradients."""
+    mesh: Any
+    """Its DeviceMesh, or None."""
+
+
+class _TensorLayout(NamedTuple):
+    """How a parameter that is a DTensor is distributed."""
+
+    mesh: Any
+    placements: Sequence[Any]
+
+
 def from_mesh(mesh: Any) -> DataParallel:
     """Interpret `Session(mesh=...)`: a DeviceMesh with named dimensions, or the data-parallel process group."""
     if isinstance(mesh, dist.ProcessGroup):
@@ -80,43 +96,53 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
 
     """
     models = list(models)
-    world_size = dist.get_world_size()
     for model in models:
         if isinstance(group := getattr(model, "data_parallel_group", None), dist.ProcessGroup):  # as in DeepSpeed
             return from_mesh(group)
 
-    # Gather the evidence. A wrapper is (axes, mesh) of DDP or FSDP, and a layout is (mesh, placements) of a DTensor. A
-    # model split is a set of ranks over which this rank's replica is spread.
     modules = [module for model in models if isinstance(model, nn.Module) for module in model.modules()]
     wrappers = [wrapper for module in modules for wrapper in _wrappers(module)]
     layouts = {
-        (parameter.device_mesh, parameter.placements)
+        _TensorLayout(parameter.device_mesh, parameter.placements)
         for parameter in _parameters(modules)
         if hasattr(parameter, "placements")
     }
-    model_splits = {frozenset(_ranks(stage.group)) for stage in pipeline_stages() if stage.group_size > 1}
-    if not (wrappers or layouts or model_splits):
-        if compare_models:
-            _require_equal_models(modules)
-        return DataParallel(dist.get_rank(), world_size)
+    pipelines = {frozenset(_ranks(stage.group)) for stage in pipeline_stages() if stage.group_size > 1}
+    if wrappers or layouts or pipelines:
+        return _from_evidence(wrappers, layouts, pipelines)
+
+    # Nothing splits the model, so each rank has a whole replica.
+    if compare_models:
+        _require_equal_models(modules)
+    return DataParallel(dist.get_rank(), dist.get_world_size())
+
+
+def _from_evidence(
+    wrappers: list[_Wrapper], layouts: set[_TensorLayout], pipelines: set[frozenset[int]]
+) -> DataParallel:
+    """Find the data-parallel axes. Their size, times the ranks of one replica, must give the world size."""
+    world_size = dist.get_world_size()
+    meshes = [wrapper.mesh for wrapper in wrappers if wrapper.mesh is not None] + [layout.mesh for layout in layouts]
+    named_data_axes = _axes_named(_DATA, meshes)
+    # A *split* is a set of ranks over which this rank's replica is spread.
+    splits = pipelines | {frozenset(axis) for axis in _axes_named(_MODEL, meshes)}
 
     # The ranks over which a wrapper averages gradients are data parallel. If those are all ranks, that settles it.
-    meshes = [mesh for _, mesh in wrappers if mesh is not None] + [mesh for mesh, _ in layouts]
-    named_axes = list(dict.fromkeys(named_axis for mesh in dict.fromkeys(meshes) for named_axis in _axes(_root(mesh))))
-    averaging_axes = max((axes for axes, _ in wrappers), key=_size, default=[])
-    peers = {rank for axis in averaging_axes for rank in axis} - {dist.get_rank()}
-    model_splits |= {frozenset(axis) for name, axis in named_axes if _MODEL.fullmatch(name)}
-    if any(peers & ranks for ranks in model_splits):  # as with context parallelism inside FSDP
+    averaging_axes = max((wrapper.averaging_axes for wrapper in wrappers), key=_size, default=[])
+    averaging_peers = {rank for axis in averaging_axes for rank in axis} - {dist.get_rank()}
+    if any(averaging_peers & ranks for ranks in splits):  # as with context parallelism inside FSDP
         raise UsageError("gradients are averaged over ranks that also seem to share one model replica", _HINT)
     if _size(averaging_axes) == world_size:
         return _position(averaging_axes)
 
-    # Otherwise the data-parallel size times the ranks of one replica must give the world size.
-    model_splits |= {frozenset(axis) for layout in layouts for axis in _sharded_axes(*layout) if peers.isdisjoint(axis)}
-    ranks_per_replica = math.prod(map(len, model_splits))
-    for axes in (averaging_axes, [axis for name, axis in named_axes if _DATA.fullmatch(name)]):
+    # A parameter that is sharded over any other ranks shows tensor parallelism.
+    for layout in layouts:
+        splits |= {frozenset(axis) for axis in _sharded_axes(*layout) if averaging_peers.isdisjoint(axis)}
+    ranks_per_replica = math.prod(map(len, splits))
+    for axes in (averaging_axes, named_data_axes):
         if _size(axes) * ranks_per_replica == world_size:
             return _position(axes)
+
     error_class = UsageError if ranks_per_replica > 1 else UnknownLayoutError
     raise error_class(
         f"cannot tell which of the {world_size} ranks are data parallel: the model averages gradients over "
@@ -125,11 +151,18 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
     )
 
 
+def _axes_named(pattern: re.Pattern[str], meshes: list[Any]) -> list[Axis]:
+    """Return the axes with a matching name in the meshes that these were sliced from, each once and in order."""
+    roots = [_root(mesh) for mesh in dict.fromkeys(meshes)]
+    named_axes = dict.fromkeys(named_axis for root in roots for named_axis in _axes(root))
+    return [axis for name, axis in named_axes if pattern.fullmatch(name)]
+
+
 def state_axes(models: Iterable[nn.Module]) -> set[Axis]:
     """The dimensions along which wrappers and DTensors shard or replicate this rank's parameters."""
     modules = [module for model in models for module in model.modules()]
     meshes = {parameter.device_mesh for parameter in _parameters(modules) if hasattr(parameter, "placements")}
-    wrapped = {axis for module in modules for axes, _ in _wrappers(module) for axis in axes}
+    wrapped = {axis for module in modules for wrapper in _wrappers(module) for axis in wrapper.averaging_axes}
     return wrapped | {axis for mesh in meshes for _, axis in _axes(mesh)}
 
 
@@ -185,17 +218,16 @@ def _parameters(modules: Iterable[nn.Module]) -> Iterator[Any]:
     return (parameter for module in modules for parameter in module.parameters(recurse=False))
 
 
-def _wrappers(module: Any) -> Iterator[tuple[list[Axis], Any]]:
-    """If DDP or FSDP manages `module`: the dimensions over which it averages gradients, and its mesh if any."""
+def _wrappers(module: Any) -> Iterator[_Wrapper]:
     attributes = vars(module)
     if isinstance(module, nn.parallel.DistributedDataParallel):
-        yield [_ranks(module.process_group)], attributes.get("device_mesh")
+        yield _Wrapper([_ranks(module.process_group)], attributes.get("device_mesh"))
     elif "sharding_strategy" in attributes and "process_group" in attributes:  # FSDP1
         groups = (attributes.get("_inter_node_pg"), attributes["process_group"])
-        yield [_ranks(group) for group in groups if group is not None], attributes.get("_device_mesh")
+        yield _Wrapper([_ranks(group) for group in groups if group is not None], attributes.get("_device_mesh"))
     else:
         for group in fsdp_groups(module):
-            yield [axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh
+            yield _Wrapper([axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh)
 
 
 def pipeline_stages() -> list[Any]:

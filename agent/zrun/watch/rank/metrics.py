@@ -1,4 +1,4 @@
-"""Records the values that a script or its framework reports, and notices a loss that is not finite.
+"""Records the values that a script or its framework reports.
 
 Reports are appended to a file on the node's own storage, from which the agent copies it to the run directory. The
 latest values also go to the heartbeat, for the status. This module must not import torch.
@@ -6,7 +6,6 @@ latest values also go to the heartbeat, for the status. This module must not imp
 
 import functools
 import json
-import math
 import os
 import threading
 import time
@@ -15,16 +14,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from zrun.core.host.private_files import identify_file, open_append
-from zrun.core.ipc.events import RankEventKind, RankEventWriter
+from zrun.core.ipc.events import RankEventWriter
 from zrun.core.ipc.heartbeat import METRICS_MAX
 from zrun.core.strings.text import encodable
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.records import Record, to_value
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
-
-LASTING_STEPS: Final = 10
-"""A loss that is not finite in this many consecutive reported steps is more than one bad batch."""
+from zrun.watch.rank.loss_watch import LossWatch
 
 
 class BoundedMetrics:
@@ -60,17 +57,7 @@ def _size(values: dict[str, Any]) -> int:
 
 
 class MetricRecorder:
-    """Writes a rank's reports and watches its loss. It never raises, and records nothing without an agent.
-
-    `record` writes a report, and `watch` checks it. `loss_priority` rates how much a name looks like the training loss,
-    with 0 for not at all. Only the names with the highest rating so far are watched.
-
-    A *run* is a series of consecutive reported steps whose loss is NaN or infinite. The agent is told:
-
-        at once                    of the process's first run
-        after LASTING_STEPS        of every run, so that one early overflow does not hide a later divergence
-        at the next finite loss    that an announced run has ended
-    """
+    """Writes a rank's reports. It never raises, and records nothing without an agent."""
 
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
@@ -84,27 +71,11 @@ class MetricRecorder:
         """The descriptor of the metrics file, and that file's identity."""
         self._write_failed = False
 
-        self._priority = 0
-        """The highest `loss_priority` of any name so far, or 0 before the first loss."""
-        self._non_finite: dict[str, int] = {}
-        """The watched names whose newest value is not finite, with its step."""
-        self._run_start: tuple[int, str, float] = (0, "", 0.0)
-        """The step, name and value with which the current run of non-finite losses began."""
-        self._run_length = 0
-        self._finite_step: int | None = None
-        """The newest step in which the watched losses were finite."""
-        self._announced = False
-        """Whether this process has announced any run."""
-        self._owes_recovery = False
-        """A run was announced, and its end has not been yet."""
-
-    def finite_loss(self) -> bool | None:
-        """Whether the newest loss is finite, or None if there has been none."""
-        return not self._non_finite if self._priority else None
-
-    def diverged_at(self) -> int | None:
-        """The step since which the loss has not been finite, if this process has seen a finite one before it."""
-        return self._run_start[0] if self._non_finite and self._finite_step is not None else None
+        # The checks for a loss that is not finite. A method that passed them on would cost a call in every step.
+        losses = LossWatch(rank)
+        self.watch = losses.watch
+        self.finite_loss = losses.finite_loss
+        self.diverged_at = losses.diverged_at
 
     def record(self, step: int, values: Mapping[str, Any]) -> None:
         """Write one report."""
@@ -124,15 +95,20 @@ class MetricRecorder:
             return
 
         with self._lock, self._guard:
-            if not self._queued or (older_than_s and abs(time.time() - self._queued[0][0]) < older_than_s):
+            if not self._queued:  # another thread has written them
                 return
+            first_queued_at, _, _ = self._queued[0]
+            if older_than_s and abs(time.time() - first_queued_at) < older_than_s:
+                return
+
             reports = [self._queued.popleft() for _ in range(len(self._queued))]
             try:
                 os.write(self._open(rank.notes), b"".join(self._encode(*report) for report in reports))
             except OSError as error:
                 if not self._write_failed:
                     self._write_failed = True
-                    rank.warn(f"metrics are being lost from step {reports[0][1]} on: {error}")
+                    _, first_step, _ = reports[0]
+                    rank.warn(f"metrics are being lost from step {first_step} on: {error}")
             newest = {name: value for _, _, values in reports for name, value in values.items()}
             rank.heartbeat.put_metrics(self._latest.update(newest))
 
@@ -143,55 +119,14 @@ class MetricRecorder:
 
     def _open(self, notes: RankEventWriter) -> int:
         """Return the metrics file's descriptor. Open it again if the script has closed it, and perhaps reused it."""
-        if self._spool is None or identify_file(self._spool[0]) != self._spool[1]:
-            handle = open_append(notes.path.with_name(f"rank-{self.rank.rank}.metrics"))
-            self._spool = (handle, identify_file(handle))
-        return self._spool[0]
+        if self._spool is not None:
+            descriptor, identity = self._spool
+            if identify_file(descriptor) == identity:
+                return descriptor
 
-    def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
-        """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite."""
-        losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
-        # A drill traces the losses, to compare them with those of an undisturbed run.
-        if self.rank.trace is not None:
-            self.rank.trace.record_losses(step, losses)
-
-        if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
-            self._priority = priority
-            self._non_finite = {}
-        for name, value in losses.items():
-            if loss_priority(name) < self._priority:
-                continue
-            if not math.isfinite(value):
-                self._count_bad(step, name, value, announce=announce)
-            elif self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
-                self._non_finite.pop(name, None)
-
-        # This report has a watched loss, and all watched losses are finite now.
-        if priority and priority == self._priority and not self._non_finite:
-            self._finite_step = step
-            if self._owes_recovery:
-                self._owes_recovery = False
-                self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
-
-    def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
-        """Add a non-finite loss to the current run, and announce that run if it is due."""
-        if not self._non_finite:
-            self._run_start = (step, name, value)
-            self._run_length = 0
-        is_new_step = step not in self._non_finite.values()
-        self._non_finite[name] = step
-        self._run_length += is_new_step
-
-        lasting = is_new_step and self._run_length == LASTING_STEPS
-        if announce and (lasting or not self._announced):
-            self._announced = True
-            self._owes_recovery = True
-            first_step, name, value = self._run_start
-            last_finite_step = self._finite_step if lasting else None
-            self.rank.note(
-                RankEventKind.BAD_LOSS, step=first_step, name=name, value=str(value), lasts_after=last_finite_step
-            )
-            self.rank.note(RankEventKind.LOSS_COURSE, step=step, finite=False)
+        descriptor = open_append(notes.path.with_name(f"rank-{self.rank.rank}.metrics"))
+        self._spool = (descriptor, identify_file(descriptor))
+        return descriptor
 
 
 def recorder_of(rank: RankContext) -> MetricRecorder:

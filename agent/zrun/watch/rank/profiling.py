@@ -41,6 +41,19 @@ _START: Final = "profiler.profile.start"
 _STOP: Final = "profiler.profile.stop"
 
 
+def install(patches: Patches, rank: RankContext) -> None:
+    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    if not folder:
+        return
+    profiler = Profiler(patches.module, rank, Path(folder))
+    special = {_START: profiler.script_starts, _STOP: profiler.script_stops}
+    for target in patches.targets(Kind.WRAPPER):
+        patches.around(target, special.get(target, profiler.give_way))
+    os.register_at_fork(after_in_child=profiler.after_fork)
+    rank.step_listeners.append(profiler.end_step)
+    rank.pollers.append(profiler.poll)
+
+
 def _peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
 
@@ -53,7 +66,7 @@ class _Recording:
     began_at: float = field(default_factory=time.monotonic)
     peak_bytes: int = field(default_factory=_peak_bytes)
     steps: int = 0
-    must_end: str = ""
+    early_end_reason: str = ""
     """Why it has to end early, as another thread has found."""
     ended: threading.Event = field(default_factory=threading.Event)
 
@@ -103,34 +116,35 @@ class Profiler:
             recording.steps += 1
             if recording.steps >= profiles.steps_of(recording.request):
                 self._end("")
-            elif recording.must_end:
-                self._end(recording.must_end)
+            elif recording.early_end_reason:
+                self._end(recording.early_end_reason)
 
     def _begin(self, request: int) -> None:
-        torch = self._torch
         with self._switching_phase("starting the profiler"):
             if self._script_is_profiling():
                 self._answer(request, "refused", why="the script's own profiler is active")
-                return
+            elif self._start_profiler(request):
+                atexit.register(self._end_at_exit)
+                if threading.current_thread() is threading.main_thread():
+                    signal.signal(_END_SIGNAL, self._end_between_steps)
+                self._answer(request, "recording")
 
-            activities = [torch.profiler.ProfilerActivity.CPU]
-            if torch.cuda.is_initialized():
-                activities.append(torch.profiler.ProfilerActivity.CUDA)
-            profile = None
-            with self._answering_errors(request):
-                profile = torch.profiler.profile(activities=activities)
-                profile.__enter__()
-                self._recording = _Recording(request, profile)
-            if self._recording is None:
-                # The start has failed, and the guard above has answered the request.
-                with contextlib.suppress(Exception):  # it may have started halfway
-                    profile.__exit__(None, None, None)  # type: ignore[union-attr]
-                return
+    def _start_profiler(self, request: int) -> bool:
+        """Start torch's profiler. If that fails, answer the request with the error, and return False."""
+        torch = self._torch
+        activities = [torch.profiler.ProfilerActivity.CPU]
+        if torch.cuda.is_initialized():
+            activities.append(torch.profiler.ProfilerActivity.CUDA)
 
-            atexit.register(self._end_at_exit)
-            if threading.current_thread() is threading.main_thread():
-                signal.signal(_END_SIGNAL, self._end_between_steps)
-            self._answer(request, "recording")
+        profile = None
+        with self._answering_errors(request):
+            profile = torch.profiler.profile(activities=activities)
+            profile.__enter__()
+            self._recording = _Recording(request, profile)
+        if self._recording is None and profile is not None:
+            with contextlib.suppress(Exception):  # it may have started halfway
+                profile.__exit__(None, None, None)
+        return self._recording is not None
 
     def _end(self, why: str) -> None:
         """Stop the recording, if this thread has one, and write its trace. `why` is empty unless it ends early."""
@@ -159,8 +173,8 @@ class Profiler:
         recording = self._recording
         # After a backward pass, torch restores the thread's state, and the profiler with it.
         in_backward = self._torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public API
-        if recording is not None and recording.must_end and not (in_backward or self._is_capturing_graph()):
-            self._end_hidden(recording.must_end)
+        if recording is not None and recording.early_end_reason and not (in_backward or self._is_capturing_graph()):
+            self._end_hidden(recording.early_end_reason)
 
     def poll(self, at_boundary: bool) -> None:
         """On the watcher thread, have the recording ended if it has reached a limit."""
@@ -168,13 +182,13 @@ class Profiler:
         if recording is None or at_boundary or self._rank.heartbeat is None:
             return
         if self._rank.heartbeat.profile_asked() != recording.request:
-            recording.must_end = "the request was withdrawn"
+            recording.early_end_reason = "the request was withdrawn"
         elif time.monotonic() - recording.began_at > LONGEST_S:
-            recording.must_end = f"a recording lasts at most {LONGEST_S:g} s"
+            recording.early_end_reason = f"a recording lasts at most {LONGEST_S:g} s"
         elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
-            recording.must_end = "the rank's memory grew too much"
+            recording.early_end_reason = "the rank's memory grew too much"
 
-        if recording.must_end and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
+        if recording.early_end_reason and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
             _thread.interrupt_main(_END_SIGNAL)  # type: ignore[arg-type]  # a real-time signal has no name
 
     def after_fork(self) -> None:
@@ -192,8 +206,8 @@ class Profiler:
         with self._switching:
             recording = None if self._is_switching else self._recording
         if recording is not None:
-            recording.must_end = "the script has started its own profiler"
-            self._end_hidden(recording.must_end)
+            recording.early_end_reason = "the script has started its own profiler"
+            self._end_hidden(recording.early_end_reason)
             recording.ended.wait(LONGEST_S)  # if the script does so on another thread
         return original(*args, **kwargs)
 
@@ -247,16 +261,3 @@ class Profiler:
         path = profiles.answer_path(self._folder, self._rank.rank)
         with contextlib.suppress(OSError):  # the agent gives up waiting
             path.write_text(json.dumps({"request": request, "state": state, **fields}))
-
-
-def install(patches: Patches, rank: RankContext) -> None:
-    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
-    if not folder:
-        return
-    profiler = Profiler(patches.module, rank, Path(folder))
-    special = {_START: profiler.script_starts, _STOP: profiler.script_stops}
-    for target in patches.targets(Kind.WRAPPER):
-        patches.around(target, special.get(target, profiler.give_way))
-    os.register_at_fork(after_in_child=profiler.after_fork)
-    rank.step_listeners.append(profiler.end_step)
-    rank.pollers.append(profiler.poll)

@@ -36,9 +36,10 @@ _UNUSED_TAG: Final = 0
 """Nothing is sent with this tag, so a receive on it always times out. `Tree.close` relies on that."""
 _GREETING_TAG: Final = 1
 _leaked: Final[set[int]] = set()
-_trees: Final[list[tuple[Any, "Tree"]]] = []
-"""Each default process group so far, with its tree."""
-_lasting_trees: Final[list[tuple[Any, "Tree"]]] = []
+_trees: Final[list["Tree"]] = []
+"""The trees so far, one for each default process group. The last is in use."""
+_lasting_trees: Final[list["Tree"]] = []
+"""The same for the channels that `disconnect` leaves open."""
 _disconnected = threading.Event()
 
 
@@ -66,17 +67,6 @@ def neighbours(rank: int, world_size: int) -> tuple[int | None, list[range]]:
     return parent, subtrees(ranks)
 
 
-def leak_group(group: Any) -> None:
-    """Keep a group's memory until the process ends.
-
-    torch 2.13 deadlocks when the last owner of a gloo group lets go of it with the GIL held: its destructor joins
-    gloo's threads, while one of them waits for the GIL to drop a tensor.
-    """
-    if group is not None and id(group) not in _leaked:
-        _leaked.add(id(group))
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
-
-
 def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[Channel, int]:
     """A new channel, and a number that tells it from the others. All ranks must open theirs in the same order.
 
@@ -84,13 +74,12 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[
     `lasting` channels have a tree of their own, which `disconnect` leaves open.
     """
     trees = _lasting_trees if lasting else _trees
-    if not trees or trees[-1][0] is not dist.group.WORLD:
-        tree = Tree(rank)
-        trees.append((dist.group.WORLD, tree))
+    if not trees or trees[-1].group is not dist.group.WORLD:
+        tree = Tree(rank, dist.group.WORLD)
+        trees.append(tree)
         tree.connect(world_size, f"zrun-{'lasting' if lasting else 'tree'}-{len(trees)}")
 
-    _, tree = trees[-1]
-    channel = tree.channel()
+    channel = trees[-1].channel()
     # The two trees use the same tags, so ordinary channels get the even numbers and lasting channels the odd ones.
     return channel, 2 * channel.tag + lasting
 
@@ -98,7 +87,7 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[
 def disconnect() -> None:
     """Make the current or next exchange of every rank raise RuntimeError. Never raises."""
     _disconnected.set()
-    for _, tree in _trees:
+    for tree in _trees:
         tree.close(f"connection closed by peer: rank {tree.rank} has left zrun's exchanges")
 
 
@@ -110,8 +99,9 @@ def reconnect() -> None:
     """Give later channels a new tree. Call it on every rank, once any has disconnected. Old channels stay closed."""
     disconnect()
     _disconnected.clear()
-    # None matches no process group, so `open_channel` connects anew. The entries stay, since their count names a tree.
-    _trees[:] = [(None, tree) for _, tree in _trees]
+    # The old trees stay in the list, because its length names the next one.
+    for tree in _trees:
+        tree.group = None
 
 
 class Tree:
@@ -121,8 +111,10 @@ class Tree:
     only the neighbours of the one that died.
     """
 
-    def __init__(self, rank: int) -> None:
+    def __init__(self, rank: int, group: Any) -> None:
         self.rank = rank
+        self.group = group
+        """The default process group whose ranks it connects, or None once it must get no more channels."""
         self._edges: dict[int, Any] = {}
         """The gloo backend that leads to each peer. Within it, the lower of the two ranks is rank 0."""
         self._sockets: set[tuple[int, str]] = set()
@@ -141,23 +133,8 @@ class Tree:
         try:
             options = _options()
             for peer in peers:
-                # A peer may come hours later. Once it is here, connecting must not take long.
-                store.set(f"{prefix}/{self.rank}-{peer}", "here")
-                store.wait([key := f"{prefix}/{peer}-{self.rank}"], _TIMEOUT)
-                if store.get(key) != b"here":
-                    raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
-
-                # An edge is named after its child, which is the higher of its two ranks.
-                edge_store = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
-                # gloo does not tell which socket it opens, so compare the process's sockets before and after.
-                sockets_before = _open_sockets()
-                # The two numbers are this rank's number within the edge, and the edge's size.
-                self._edges[peer] = _gloo()(edge_store, int(peer < self.rank), 2, options)
-                leak_group(self._edges[peer])
-                # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
-                self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
-                if len(opened := _open_sockets() - sockets_before) == 1:  # else another thread has opened one too
-                    self._sockets |= opened
+                self._await_peer(store, prefix, peer)
+                self._open_edge(store, prefix, peer, options)
         except RuntimeError as error:
             self.close(str(error))
             for peer in peers:
@@ -170,6 +147,29 @@ class Tree:
         for peer in peers:
             self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer != parent)
 
+    def _await_peer(self, store: Any, prefix: str, peer: int) -> None:
+        """Meet the peer in the store first. It may come hours later, while connecting has a short timeout."""
+        store.set(f"{prefix}/{self.rank}-{peer}", "here")
+        peers_key = f"{prefix}/{peer}-{self.rank}"
+        store.wait([peers_key], _TIMEOUT)
+        if store.get(peers_key) != b"here":
+            raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")
+
+    def _open_edge(self, store: Any, prefix: str, peer: int, options: Any) -> None:
+        child = max(self.rank, peer)
+        is_child = self.rank == child
+        edge_store = vars(dist)["PrefixStore"](f"{prefix}/{child}", store)
+        # gloo does not tell which socket it opens, so compare the process's sockets before and after.
+        sockets_before = _open_sockets()
+
+        rank_in_edge = 1 if is_child else 0
+        self._edges[peer] = _gloo()(edge_store, rank_in_edge, 2, options)
+        leak_group(self._edges[peer])
+        # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
+        self.transfer(peer, _GREETING_TAG, bytearray(1), send=is_child)
+        if len(opened := _open_sockets() - sockets_before) == 1:  # else another thread has opened one too
+            self._sockets |= opened
+
     def channel(self) -> "_TaggedChannel":
         self._tag += 1
         return _TaggedChannel(self, self._tag)
@@ -179,9 +179,10 @@ class Tree:
         if self._failure is not None:
             raise RuntimeError(self._failure)
         edge = self._edges[peer]
+        peer_in_edge = int(peer > self.rank)
         try:
             start_transfer = edge.send if send else edge.recv
-            start_transfer([torch.frombuffer(data, dtype=torch.uint8)], int(peer > self.rank), tag).wait(_TIMEOUT)
+            start_transfer([torch.frombuffer(data, dtype=torch.uint8)], peer_in_edge, tag).wait(_TIMEOUT)
         except RuntimeError as error:
             if self._failure is not None:  # closing looks like a timeout, which is not what happened
                 raise RuntimeError(self._failure) from None
@@ -205,6 +206,8 @@ class Tree:
 
 
 class _TaggedChannel:
+    """Sends messages of any length, although gloo's receiver must know the size of each transfer in advance."""
+
     def __init__(self, tree: Tree, tag: int) -> None:
         self._tree = tree
         self.tag = tag
@@ -222,6 +225,17 @@ class _TaggedChannel:
         if rest := bytearray(max(0, end - _FIRST_TRANSFER_BYTES)):
             self._tree.transfer(peer, self.tag, rest, send=False)
         return bytes(data[_LENGTH.size : end] + rest)
+
+
+def leak_group(group: Any) -> None:
+    """Keep a group's memory until the process ends.
+
+    torch 2.13 deadlocks when the last owner of a gloo group lets go of it with the GIL held: its destructor joins
+    gloo's threads, while one of them waits for the GIL to drop a tensor.
+    """
+    if group is not None and id(group) not in _leaked:
+        _leaked.add(id(group))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
 def _open_sockets() -> set[tuple[int, str]]:

@@ -87,29 +87,7 @@ class OptimizerSteps:
         """Whether the `optimizer.step()` that has just been called trains."""
         return not (self.ignore_steps or self._in_empty_step)
 
-    def follow_resume(self, resume: ResumeStatus) -> None:
-        """Allow for the empty step with which a script may create the optimizer's state before it loads."""
-        self._resume = resume
-
-    def training_ended(self) -> bool:
-        """Return whether steps were done, but no optimizer or framework loop remains.
-
-        `_round` holds the optimizers weakly, so it becomes empty when the script frees them.
-        """
-        return self._training.step > 0 and self._is_source and not self._round
-
-    def poll(self, at_boundary: bool) -> None:
-        """Detect the end of a training loop, which often frees its optimizer.
-
-        Only the watcher thread's calls count. The training thread calls `at_boundary`, when a step or phase ends.
-        """
-        heartbeat = self._rank.heartbeat
-        if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
-            return
-        phase, _ = heartbeat.phase
-        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
-            self.evaluating = False
-            heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
+    # A step
 
     def on_batch_read(self, *, is_exhausted: bool = False) -> None:
         """Begin the next step, because the training thread is about to read a batch.
@@ -121,7 +99,7 @@ class OptimizerSteps:
             return
         self._batch_read = True
         if self._rank.ahead and not is_exhausted:
-            self._begin_next()
+            self._begin_next_step()
 
     def before_step(self, optimizer: Any) -> None:
         """Note that `optimizer.step()` has been called."""
@@ -130,12 +108,12 @@ class OptimizerSteps:
         if self._running:
             self._unwind(optimizer)  # if its last step raised, its end was never seen
         if not self._running:
-            self._in_empty_step = not self._training.step and self._is_empty(optimizer)
+            self._in_empty_step = not self._training.step and self._is_empty_step(optimizer)
             if not self._in_empty_step:
                 self._training.before_update(optimizer)
             # A new round begins, but no batch read has begun its step.
             if self._rank.ahead and optimizer in self._round:
-                self._begin_next()
+                self._begin_next_step()
         self._running.append(weakref.ref(optimizer))
 
     def after_step(self, optimizer: Any) -> None:
@@ -163,57 +141,6 @@ class OptimizerSteps:
         if source is StepSource.OPTIMIZERS:
             self._count(optimizer)
 
-    def _is_empty(self, optimizer: Any) -> bool:
-        """Return whether this is a dummy first step, which only creates the optimizer's state.
-
-        Such a step has no gradients other than zeros. Reading them waits for the device, so that is done only on a
-        suspicion: a checkpoint has yet to be loaded, or all learning rates are 0. The rate alone proves nothing, since
-        a warm-up starts at 0 too.
-        """
-        if not self._is_source or optimizer in self._checked_for_empty_step:
-            return False
-        self._checked_for_empty_step.add(optimizer)
-
-        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
-            if is_capturing():
-                return False
-            groups = optimizer.param_groups
-            gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
-            awaits_load = self._resume is not None and self._resume.awaits_load()
-            if awaits_load or (gradients and not any(group["lr"] for group in groups)):
-                # Of a DTensor, only this rank's shard is read, so that no collective is needed.
-                return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
-        return False
-
-    def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
-        """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
-        step = self._training.step
-        can_adopt = done >= step if after_warm_up else not step
-        if done and can_adopt and self._is_source:
-            # Batches that have been read already now belong to the step after the checkpoint's.
-            if self._rank.batch_record is not None:
-                self._rank.batch_record.renumber(step + 1, done + 1)
-            self._rank.part(StepData).resume_at(done + 1)
-            self._training.continue_after(done)
-            self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
-
-    def catch_up(self, done: int) -> None:
-        """Adopt the count of the ranks that have trained on while this one had no data."""
-        if done <= self._training.step:
-            return
-        self._training.skip_to(done)
-        if self._rank.ahead:
-            self._rank.announce_step(done + 1)
-        else:
-            self._begin_next()
-
-    def end_evaluation(self) -> None:
-        """Leave the phase that `model.eval()` has entered, if any."""
-        if self.evaluating:
-            self.evaluating = False
-            self.evaluations += 1
-            self._rank.enter_phase(Phase.STEP)
-
     def _unwind(self, optimizer: Any) -> None:
         """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
         outer = []
@@ -240,7 +167,7 @@ class OptimizerSteps:
 
         self._training.count_step(self._training.step + 1)
         if not self._batch_read:  # no batch read will mark the start of the next step
-            self._begin_next()
+            self._begin_next_step()
             return
 
         self._batch_read = False
@@ -251,9 +178,90 @@ class OptimizerSteps:
             self._rank.mark_step(step, None, time.time())
         self._rank.announce_step(step + 1)
 
-    def _begin_next(self) -> None:
+    def _begin_next_step(self) -> None:
         self._output_step = self._training.step + 1
         self._training.begin_step(self._output_step)
+
+    def _is_empty_step(self, optimizer: Any) -> bool:
+        """Return whether this is a dummy first step, which only creates the optimizer's state.
+
+        Such a step has no gradients other than zeros. Reading them waits for the device, so that is done only on a
+        suspicion: a checkpoint has yet to be loaded, or all learning rates are 0. The rate alone proves nothing, since
+        a warm-up starts at 0 too.
+        """
+        if not self._is_source or optimizer in self._checked_for_empty_step:
+            return False
+        self._checked_for_empty_step.add(optimizer)
+
+        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
+            if is_capturing():
+                return False
+            groups = optimizer.param_groups
+            gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
+            awaits_load = self._resume is not None and self._resume.awaits_load()
+            if awaits_load or (gradients and not any(group["lr"] for group in groups)):
+                # Of a DTensor, only this rank's shard is read, so that no collective is needed.
+                return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
+        return False
+
+    # Steps that were taken elsewhere
+
+    def follow_resume(self, resume: ResumeStatus) -> None:
+        """Allow for the empty step with which a script may create the optimizer's state before it loads."""
+        self._resume = resume
+
+    def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
+        """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
+        step = self._training.step
+        can_adopt = done >= step if after_warm_up else not step
+        if done and can_adopt and self._is_source:
+            # Batches that have been read already now belong to the step after the checkpoint's.
+            if self._rank.batch_record is not None:
+                self._rank.batch_record.renumber(step + 1, done + 1)
+            self._rank.part(StepData).resume_at(done + 1)
+            self._training.continue_after(done)
+            self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
+
+    def catch_up(self, done: int) -> None:
+        """Adopt the count of the ranks that have trained on while this one had no data."""
+        if done <= self._training.step:
+            return
+        self._training.skip_to(done)
+        if self._rank.ahead:
+            self._rank.announce_step(done + 1)
+        else:
+            self._begin_next_step()
+
+    # The end of an evaluation, and of the training
+
+    def end_evaluation(self) -> None:
+        """Leave the phase that `model.eval()` has entered, if any."""
+        if self.evaluating:
+            self.evaluating = False
+            self.evaluations += 1
+            self._rank.enter_phase(Phase.STEP)
+
+    def training_ended(self) -> bool:
+        """Return whether steps were done, but no optimizer or framework loop remains.
+
+        `_round` holds the optimizers weakly, so it becomes empty when the script frees them.
+        """
+        return self._training.step > 0 and self._is_source and not self._round
+
+    def poll(self, at_boundary: bool) -> None:
+        """Detect the end of a training loop, which often frees its optimizer.
+
+        Only the watcher thread's calls count. The training thread calls `at_boundary`, when a step or phase ends.
+        """
+        heartbeat = self._rank.heartbeat
+        if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
+            return
+        phase, _ = heartbeat.phase
+        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
+            self.evaluating = False
+            heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
+
+    # The optimizers that train
 
     def stepping(self) -> list[Any]:
         """Return the optimizers that step once in each step."""

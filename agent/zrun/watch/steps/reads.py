@@ -195,7 +195,8 @@ class Reads:
         """Take one batch's indices from the sampler of `iterator`, and let the listeners change them."""
         record = self._records.get(iterator)
         # With persistent workers, torch reuses the iterator, so a new pass shows only in its counters being 0 again.
-        if record is None or (getattr(iterator, "_send_idx", None) == 0 and not getattr(iterator, "_num_yielded", 0)):
+        was_reset = getattr(iterator, "_send_idx", None) == 0 and not getattr(iterator, "_num_yielded", 0)
+        if record is None or was_reset:
             record = self._begin_pass(iterator)
         if record.is_ignored:
             return original(iterator)
@@ -279,9 +280,10 @@ class Reads:
             if number not in outstanding:
                 record.indices = record.in_workers.pop(number)
 
-        if outcome[1] is not None:
+        _batch, error = outcome
+        if error is not None:
             for guard, failed in self._failing:
-                guard.wrap(failed)(iterator, record, outcome[1])
+                guard.wrap(failed)(iterator, record, error)
         for guard, observation in reversed(running):
             try:
                 observation.send(outcome)

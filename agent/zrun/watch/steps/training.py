@@ -278,29 +278,29 @@ class Training:
             self.stops.leave(has_handler=has_handler)
 
     def _save(self, saver: Saver, request: StopKind, *, last: bool) -> bool:
-        """Let one saver save. Return True if it has served the request, and False to ask it again after the next step.
-
-        A saver answers SAVED, NOT_SAVED (none was due, or it has failed) or POSTPONED (this step cannot be resumed
-        from). Normally, only POSTPONED gives False. The first saver of a stop may also ask for more steps:
-
-            step 10   POSTPONED                  False, and the agent is told nothing yet
-            step 11   SAVED, and `delays_stop`   False, and the agent is told that the rank stops at 11
-            step 12   SAVED                      True, and the agent is told 12 instead
-
-        Step 11 would have given True if any rank had lacked the time for another step.
-        """
+        """Let one saver save. Return False if it must be asked again after the next step."""
         self._is_saving = True
         try:
             status = saver.save(request, last=last)
         finally:
             self._is_saving = False
-        if request is not StopKind.STOP or self.has_stopped:
-            return status is not SaveStatus.POSTPONED
+        if request is StopKind.STOP and not self.has_stopped:
+            self._report_stop(status)
+            return self._may_stop_now(saver)
+        return status is not SaveStatus.POSTPONED  # this step cannot be resumed from
 
-        # The agent learns of the first saver's save at once, because the time may not suffice for anything more.
-        if status is SaveStatus.SAVED or (status is SaveStatus.NOT_SAVED and self.stop_step is None):
+    def _report_stop(self, status: SaveStatus) -> None:
+        """Tell the agent of the first saver's save at once, because the time may not suffice for anything more."""
+        if status is SaveStatus.POSTPONED:
+            return
+        is_saved = status is SaveStatus.SAVED
+        # If the stop was delayed, only a newer save replaces the earlier report.
+        if is_saved or self.stop_step is None:
             self.stop_step = self.step
-            self.stops.report_stop(self.step, saved=status is SaveStatus.SAVED)
+            self.stops.report_stop(self.step, saved=is_saved)
+
+    def _may_stop_now(self, saver: Saver) -> bool:
+        """Return False if the saver has yet to save, or wants a step for which all ranks have time. Collective."""
         if self.stop_step is None:
             return False
         if not saver.delays_stop():

@@ -1,0 +1,107 @@
+"""Notices a loss that is NaN or infinite, and tells the agent without repeating itself. It does not import torch.
+
+A *streak* is a series of consecutive reported steps with such a loss. The agent is told:
+
+    at once                    of the process's first streak
+    after LASTING_STEPS        of every streak, so that one early overflow does not hide a later divergence
+    at the next finite loss    that an announced streak has ended
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.formats.metrics.losses import loss_priority
+from zrun.watch.rank.context import RankContext
+
+LASTING_STEPS: Final = 10
+"""A loss that is not finite in this many consecutive reported steps is more than one bad batch."""
+
+
+@dataclass(slots=True)
+class _Streak:
+    """The loss with which a streak began, and its length in steps."""
+
+    first_step: int = 0
+    name: str = ""
+    value: float = 0.0
+    length: int = 0
+
+
+class LossWatch:
+    """Watches the reported names that look most like the training loss, such as `loss` rather than `eval_loss`.
+
+    `loss_priority` rates a name, with 0 for one that is no loss.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._priority = 0
+        """The highest `loss_priority` of any name so far, or 0 before the first loss."""
+        self._non_finite: dict[str, int] = {}
+        """The watched names whose newest value is not finite, with its step."""
+        self._streak = _Streak()
+        self._finite_step: int | None = None
+        """The newest step in which the watched losses were finite."""
+        self._has_announced_any = False
+        self._owes_recovery = False
+        """A streak was announced, and its end has not been yet."""
+
+    def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
+        """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite."""
+        losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
+        # `zrun drill` traces the losses, to compare them with those of an undisturbed run.
+        if self._rank.trace is not None:
+            self._rank.trace.record_losses(step, losses)
+
+        if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
+            self._priority = priority
+            self._non_finite = {}
+        for name, value in losses.items():
+            if loss_priority(name) < self._priority:
+                continue
+            if not math.isfinite(value):
+                self._count_bad(step, name, value, announce=announce)
+            elif self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
+                self._non_finite.pop(name, None)
+
+        # This report has a watched loss, and all watched losses are finite now.
+        if priority and priority == self._priority and not self._non_finite:
+            self._finite_step = step
+            if self._owes_recovery:
+                self._owes_recovery = False
+                self._rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
+
+    def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
+        """Add a non-finite loss to the current streak, and announce that if it is due."""
+        if not self._non_finite:
+            self._streak = _Streak(step, name, value)
+        streak = self._streak
+        is_new_step = step not in self._non_finite.values()
+        self._non_finite[name] = step
+        if is_new_step:
+            streak.length += 1
+
+        lasting = is_new_step and streak.length == LASTING_STEPS
+        if announce and (lasting or not self._has_announced_any):
+            self._has_announced_any = True
+            self._owes_recovery = True
+            last_finite_step = self._finite_step if lasting else None
+            self._rank.note(
+                RankEventKind.BAD_LOSS,
+                step=streak.first_step,
+                name=streak.name,
+                value=str(streak.value),
+                lasts_after=last_finite_step,
+            )
+            self._rank.note(RankEventKind.LOSS_COURSE, step=step, finite=False)
+
+    def finite_loss(self) -> bool | None:
+        """Whether the newest loss is finite, or None if there has been none."""
+        return not self._non_finite if self._priority else None
+
+    def diverged_at(self) -> int | None:
+        """The step since which the loss has not been finite, if this process has seen a finite one before it."""
+        return self._streak.first_step if self._non_finite and self._finite_step is not None else None
