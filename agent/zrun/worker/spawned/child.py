@@ -4,9 +4,9 @@ The worker gets a context of its own, with a heartbeat that nobody reads. If it 
 replaces that context with a rank's. `current_rank()` returns neither, so to Session and the frameworks' adapters this
 stays a process without an agent.
 
-"Its rank" is the script's process, which describes the worker in a `WorkerStart` (new_workers.py). The *tracker* follows
-the files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run directory
-from which a later attempt learns what to resume from.
+"Its rank" is the script's process, which describes the worker in a `WorkerStart` (new_workers.py). The *tracker*
+follows the files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run
+directory from which a later attempt learns what to resume from.
 """
 
 import os
