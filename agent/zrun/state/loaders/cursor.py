@@ -25,9 +25,10 @@ from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.first_batches import COMPARED_BATCHES, FirstBatches
-from zrun.state.loaders.loader_cursor import LoaderCursor, Reading
+from zrun.state.loaders.loader_cursor import LoaderCursor
 from zrun.state.loaders.loader_workers import base_of
 from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
+from zrun.state.loaders.seek_check import Reading
 from zrun.state.loaders.sources import is_stream
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -97,8 +98,8 @@ class Cursor:
         cursor = next((cursor for cursor in self._awaited if cursor.base is loader), None)
         if cursor is None:
             return original(loader)
-        # A position inside the epoch has been loaded, and its seek is still to come.
-        if any(saved.get("position") for saved in self._saved):
+        is_seek_to_come = any(saved.get("position") for saved in self._saved)
+        if is_seek_to_come:
             return self._iterate_after_seek(loader)
 
         self._awaited.remove(cursor)
@@ -167,10 +168,7 @@ class Cursor:
         self.close()
 
         outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
-        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
-        if self._gather is not None:
-            rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
-            self.outcome = combine([SeekOutcome(*values) for values in rank_outcomes])
+        self._agree_on_outcome(outcomes)
 
         # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
@@ -185,6 +183,12 @@ class Cursor:
         if not has_begun:
             self.begin_pass()
         return is_kept
+
+    def _agree_on_outcome(self, outcomes: list[SeekOutcome]) -> None:
+        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
+        if self._gather is not None:
+            rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
+            self.outcome = combine([SeekOutcome(*values) for values in rank_outcomes])
 
     def _return_to_start(
         self, pairs: list[tuple[LoaderCursor, dict[str, Any]]], reset: Callable[[], None], reading: Reading

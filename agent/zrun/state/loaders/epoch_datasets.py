@@ -112,8 +112,9 @@ class EpochDatasets:
 
     def catch_up(self, saved: Mapping[str, Any] | None, reads_left: int) -> None:
         """Give the attributes the values that they had so many reads before the save."""
-        if saved is not None and saved["layout"] == self._layout() and reads_left <= len(saved["recent"]):
-            moments = [*saved["recent"], saved["now"]]
-            for dataset, packed in zip(self._datasets, moments[-1 - reads_left], strict=False):
-                self._guard.wrap(dataset.update)(packed)
-            self.survey()
+        if saved is None or saved["layout"] != self._layout() or reads_left > len(saved["recent"]):
+            return
+        moment = saved["recent"][-reads_left] if reads_left else saved["now"]
+        for dataset, packed in zip(self._datasets, moment, strict=False):
+            self._guard.wrap(dataset.update)(packed)
+        self.survey()

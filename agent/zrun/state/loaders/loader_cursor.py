@@ -12,17 +12,21 @@ between, and checks them by their digests. cursor.py calls this for each loader,
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
 from zrun.core.diagnosis.script_errors import is_for_script
 from zrun.core.hooks.patches import Patches
-from zrun.state.data import worker_generators
-from zrun.state.loaders import dispatch, sources
+from zrun.state.loaders import dispatch
 from zrun.state.loaders.outcome import Quality, SeekOutcome
-from zrun.state.loaders.progress import RereadProgress, rereading
+from zrun.state.loaders.pool import Followed
+from zrun.state.loaders.process_source import InProcess
+from zrun.state.loaders.progress import rereading
+from zrun.state.loaders.seek_check import Reading, judge, read_digests
+from zrun.state.loaders.source_choice import choose_source
+from zrun.state.loaders.sources import Source
 from zrun.state.loaders.worker_pools import get_follower
 from zrun.state.marks import packing
 from zrun.state.marks.track import Mark, Track
@@ -35,9 +39,6 @@ from zrun.watch.rank.context import current_rank
 _LOOK_BACK: Final = 5
 """A resume continues at most this many of the framework's batches before the last one that was read ahead."""
 
-Reading = Callable[[int], AbstractContextManager[object]]
-"""Surrounds the read of the batch at a position."""
-
 
 class LoaderCursor:
     """Follows the passes over `base`, which is the loader inside the framework's wrapper `loader`.
@@ -45,12 +46,12 @@ class LoaderCursor:
     `follow` gives each pass a new Track. `seek` and `rewind` start a pass by themselves, and the next `follow` hands
     that one to the framework. An error in the bookkeeping costs the pass its marks, and never a batch.
 
-       training    follow, `read` for each batch, state_dict at a save, end_pass
+        training    follow, `read` for each batch, state_dict at a save, end_pass
         a resume    restore_counters, seek, then undo and rewind if the ranks do not keep the seek, follow
 
     For example, a save after batch 1000 has `batches` = 1000, `unread` = 997, and a mark at position 900:
 
-    1. `seek` loads the mark (`_open`), reads up to 997 (`_read_from`), and compares the digests (`_judge`).
+    1. `seek` loads the mark, reads up to 997, and compares the digests.
     2. If the ranks keep the seek, `follow` returns that open pass. The caller reads and drops three more batches.
     3. Otherwise `undo` drops it, and `rewind` tries to open one at the origin, from which the caller reads all 1000.
 
@@ -72,12 +73,13 @@ class LoaderCursor:
 
         reads = dispatch.reads_per_batch(loader, base)
         self._reads_per_batch = 1 if reads is None else reads
-        """Batches of `base` for each batch of the framework. It is 0 on a rank for which a dispatcher reads."""
+        """Batches of `base` for each batch of the framework."""
+        self._rank_reads = self._reads_per_batch > 0
         self._is_dispatched = dispatch.is_dispatcher(loader)
-        self._source = sources.choose_source(base)
+        self._source = choose_source(base)
         if reads is None and not self._source.obstacle:
             # The batches of an unknown wrapper cannot be converted to positions. A plain Source takes no marks.
-            self._source = sources.Source(base, f"the loader is wrapped in {type(loader).__name__}")
+            self._source = Source(base, f"the loader is wrapped in {type(loader).__name__}")
 
         self._initial_counters = self._counters()
         self._counters_at_start: dict[str, int] = {}
@@ -85,10 +87,7 @@ class LoaderCursor:
         """The first samples of the pass, with which a dispatcher fills up the last batch."""
         self._opened: _Batches | None = None
         """A pass that was started from a mark, until `follow` hands it to the framework."""
-        self._last_read_at = 0.0
-        self._waited_s = 0.0
-        self._earlier_s = 0.0
-        """The part of the track's `read_s` that precedes this process's reads."""
+        self._timer = _RereadTimer(0.0, self._workers, self._followed)
 
     # Reading
 
@@ -113,9 +112,7 @@ class LoaderCursor:
         ranks = current_rank().world_size
         is_padded = self._is_dispatched and ranks > 1 and not (self.base.drop_last or self.track.obstacle)
         self._padding = dispatch.Padding(ranks if is_padded and not self.track.position else 0)
-        self._last_read_at = 0.0
-        self._waited_s = 0.0
-        self._earlier_s = self.track.read_s
+        self._timer = _RereadTimer(self.track.read_s, self._workers, self._followed)
         return self.track
 
     def read(self, track: Track, batches: Iterator[Any]) -> Any:
@@ -136,24 +133,13 @@ class LoaderCursor:
             raise
 
         with self._guard:
-            self._account(track, began_at)
+            track.read_s = self._timer.add_read(began_at)
             digest = None if track.obstacle else _digest_of(batch, batches)
             self._source.after_read(track, batches, digest)
             if self._padding.missing_rows and track.position < self._reads_per_batch:
                 self._padding.add(batch)
             track.count(digest)
         return batch
-
-    def _account(self, track: Track, began_at: float) -> None:
-        """Update the time that a re-read would take: that of the rank's reads, or that of its busiest worker."""
-        now = time.monotonic()
-        busy_s = self._followed.busy_s if self._followed is not None else None
-        # Workers that do not report may have been busy all along, so all the time since the last read counts.
-        if self._workers and not busy_s:
-            began_at = self._last_read_at or began_at
-        self._last_read_at = now
-        self._waited_s += now - began_at
-        track.read_s = self._earlier_s + max([self._waited_s, *(busy_s or ())])
 
     def end_pass(self) -> None:
         if self.track is not None:
@@ -199,16 +185,13 @@ class LoaderCursor:
         if track is None or self._guard.disabled:
             return {"layout": self._layout(), "counters": self._changed_counters()}
 
-        if not track.position and self._reads_per_batch:
+        if not track.position and self._rank_reads:
             with self._guard:
                 self._source.take_origin(track)
         state = track.state_dict(unread * self._reads_per_batch)
         # If this pass has yielded fewer batches than were trained on, it cannot be the epoch's first.
-        if (
-            self._reads_per_batch
-            and state["mark"] is not None
-            and track.position <= (batches - 1) * self._reads_per_batch
-        ):
+        has_begun_again = self._rank_reads and track.position <= (batches - 1) * self._reads_per_batch
+        if has_begun_again and state["mark"] is not None:
             state |= {"mark": None, "obstacle": "a loader has begun again within the epoch"}
         return state | {
             "layout": self._layout(),
@@ -233,7 +216,7 @@ class LoaderCursor:
         """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
         if not self._source.obstacle:
             dispatch.set_epoch(self._loader)
-        if not self._reads_per_batch:
+        if not self._rank_reads:
             return SeekOutcome(Quality.IDLE)
         target = unread * self._reads_per_batch
         if self._source.obstacle or not saved.get("mark"):
@@ -242,7 +225,7 @@ class LoaderCursor:
             return SeekOutcome(Quality.FAILED, "the number of ranks or the loader's settings have changed")
 
         mark = Mark(**saved["mark"])
-        outcome = self._try(mark, target, saved, reading)
+        outcome = self._open_and_check(mark, target, saved, reading)
         if self._opened is not None and self.track is not None:
             # The new track takes over what the earlier attempt knew, including that the state varies with the position.
             self.track.state_changes = True
@@ -257,11 +240,9 @@ class LoaderCursor:
 
     def rewind(self, saved: Mapping[str, Any], reading: Reading, reset: Callable[[], None]) -> None:
         """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch."""
-        if (
-            not (self._reads_per_batch and saved.get("origin"))
-            or saved["layout"] != self._layout()
-            or self._source.obstacle
-        ):
+        if not self._rank_reads or not saved.get("origin"):
+            return
+        if saved["layout"] != self._layout() or self._source.obstacle:
             return
         origin = Mark(**saved["origin"])
 
@@ -270,7 +251,7 @@ class LoaderCursor:
         is_usable = self._source.has_own_state and not saved["counters"]
         if origin.digest is not None:
             # Read one batch from the origin, and compare its digest.
-            is_usable = self._try(origin, 1, saved, reading).quality == Quality.EXACT
+            is_usable = self._open_and_check(origin, 1, saved, reading).quality == Quality.EXACT
             self.undo()
             reset()
         if is_usable:
@@ -278,7 +259,7 @@ class LoaderCursor:
 
     def load_unchecked(self, state: Any, position: int) -> None:
         """Start a pass from the loader's own state, as a release up to 0.5.0 has saved it."""
-        self._source = sources.InProcess(self.base, self.base)
+        self._source = InProcess(self.base, self.base)
         self._open(Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}]))
 
     def undo(self) -> None:
@@ -290,31 +271,20 @@ class LoaderCursor:
     def _open(self, mark: Mark) -> "_Batches":
         track = self._begin_track(mark)
         if mark.position:
-            # Taking this mark has cost no time in this attempt.
-            track.add(mark, 0.0)
+            track.add(mark, cost_s=0.0)
         else:
             track.origin = mark
         self._opened = _Batches(self, track, self._source.open(mark, lambda: iter(self.base)))
         return self._opened
 
-    def _try(self, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading) -> SeekOutcome:
+    def _open_and_check(self, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading) -> SeekOutcome:
         """Load the mark and read up to `target`. If the stream raises, a read from its start will show that again."""
-
-        def count_from_mark(original: Callable[..., Any], batches: Any) -> Any:
-            """Make torch's iterator count on from the mark, because a batch's id and seed follow from its count."""
-            is_first = self.track is not None and self.track.position == mark.position
-            is_of_loader = batches._dataset is getattr(self.base, "dataset", None)  # noqa: SLF001
-            # StatefulDataLoader restores the count, but doubles it if it has to read up to the position.
-            if is_first and is_of_loader and batches._num_yielded in (0, 2 * mark.position):  # noqa: SLF001
-                batches._num_yielded = mark.position  # noqa: SLF001
-            return original(batches)
-
         counting = Patches(self._patches.feature, self._patches.module)
-        counting.around("_BaseDataLoaderIter.__next__", count_from_mark)
+        counting.around("_BaseDataLoaderIter.__next__", partial(self._count_from, mark))
         try:
             # Tell zrun's other hooks that these batches are not trained on, and bypass the script's wrappers.
             with rereading(), current_rank().part(ReceivedBatches).dropping():
-                digests = self._read_from(mark, target, reading)
+                digests = read_digests(self._open(mark), mark, target, reading, has_workers=bool(self._workers))
         except StopIteration:
             return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {self.name} ends too early")
         except Exception as error:
@@ -323,60 +293,41 @@ class LoaderCursor:
             return SeekOutcome(Quality.FAILED, f"the seek in {self.name} raised {summarize(error)}")
         finally:
             counting.remove()
-        return self._judge(mark, digests, saved)
+        return judge(self.name, mark, digests, saved, has_own_state=self._source.has_own_state)
 
-    def _judge(self, mark: Mark, digests: list[int | None], saved: Mapping[str, Any]) -> SeekOutcome:
-        """Compare the `digests` of the batches after the mark with the saved ones.
+    def _count_from(self, mark: Mark, original: Callable[..., Any], batches: Any) -> Any:
+        """Make torch's iterator count on from the mark, because a batch's id and seed follow from its count."""
+        is_first = self.track is not None and self.track.position == mark.position
+        is_of_loader = batches._dataset is getattr(self.base, "dataset", None)  # noqa: SLF001
+        # StatefulDataLoader restores the count, but doubles it if it has to read up to the position.
+        if is_first and is_of_loader and batches._num_yielded in (0, 2 * mark.position):  # noqa: SLF001
+            batches._num_yielded = mark.position  # noqa: SLF001
+        return original(batches)
 
-        FAILED      the stream has ignored the mark, and yields one of its first batches
-         DOUBTFUL    a digest differs, or the digests prove nothing
-         TRUSTED     the digests prove nothing, but the loader has a state_dict() of its own
-         EXACT       the digests agree
-        """
-        # The saved digests by position. They end just before the saved position.
-        expected = dict(enumerate(saved["digests"], saved["position"] - len(saved["digests"])))
-        expected[mark.position] = mark.digest
-        matches = [
-            digest == expected[position]
-            for position, digest in enumerate(digests, mark.position)
-            if expected.get(position) is not None
-        ]
 
-        if digests[0] != mark.digest and digests[0] in saved["first_digests"]:
-            return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {self.name} is at its start again")
-        if not all(matches):
-            return SeekOutcome(
-                Quality.DOUBTFUL, f"after load_state_dict(), {self.name} yields other batches than before"
-            )
+class _RereadTimer:
+    """Estimates how long reading a pass again would take: as long as the rank's reads, or its busiest worker's.
 
-        # A constant, such as a tag, may be all that zrun can read of the batches. It would match at any position.
-        are_alike = mark.position > 0 and len({*saved["first_digests"], *expected.values()}) == 1
-        if matches and not are_alike:
-            return SeekOutcome(Quality.EXACT)
-        if self._source.has_own_state:
-            return SeekOutcome(Quality.TRUSTED)
-        return SeekOutcome(Quality.DOUBTFUL, f"zrun cannot compare the batches of {self.name}, to check a seek")
+    `earlier_s` is that time for the batches before the mark at which the pass has started.
+    """
 
-    def _read_from(self, mark: Mark, target: int, reading: Reading) -> list[int | None]:
-        """Read from the mark up to `target`, and return the digests of the batches that can be expected to repeat."""
-        batches = self._open(mark)
-        progress = RereadProgress(target - mark.position)
-        digests = []
-        has_drawn_globally = False
-        for position in range(mark.position, target):
-            with reading(position):
-                states_before = _global_states()
-                digest = host_digest(next(batches))
+    def __init__(self, earlier_s: float, workers: int, followed: Followed | None) -> None:
+        self._earlier_s = earlier_s
+        self._workers = workers
+        self._followed = followed
+        self._last_read_at = 0.0
+        self._waited_s = 0.0
 
-                # If a read draws from the global generators, its batch depends on what the training steps drew before
-                # it. A seek runs no steps, so the comparison ends there. The first batch is exempt, because the mark
-                # has restored its generators.
-                if position > mark.position and not self._workers:
-                    has_drawn_globally |= states_before != _global_states()
-            if not has_drawn_globally:
-                digests.append(digest)
-            progress.advance(position + 1 - mark.position)
-        return digests
+    def add_read(self, began_at: float) -> float:
+        """Count a read that has just ended, and return the new estimate."""
+        now = time.monotonic()
+        busy_s = self._followed.busy_s if self._followed is not None else None
+        # Workers that do not report may have been busy all along, so all the time since the last read counts.
+        if self._workers and not busy_s:
+            began_at = self._last_read_at or began_at
+        self._last_read_at = now
+        self._waited_s += now - began_at
+        return self._earlier_s + max([self._waited_s, *(busy_s or ())])
 
 
 def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
@@ -387,10 +338,6 @@ def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
     if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
         return last_digest[id(batch)]
     return host_digest(batch)
-
-
-def _global_states() -> list[worker_generators.State]:
-    return [worker_generators.read(generator) for generator in worker_generators.find_global().values()]
 
 
 class _Batches:

@@ -6,7 +6,7 @@ between two passes, such as an evaluation's. Neither knows a framework.
 Persistent workers matter even if they draw no random numbers: only a loader's first pass takes their seed from the
 rank's generator, so workers that were running must be running again before the rank's generators are restored.
 
-A *pass* is one iteration over a loader. A *mark* (PoolMark) has the states of all workers' generators at one point. The
+A *pass* is one iteration over a loader. A *mark* has the states of all workers' generators at one point. The
 marks come from the process's *follower* (worker_pools.py), which collects what workers report with each batch. It has a
 `Followed` record for each loader, and a *pool* for each set of worker processes. A loader's saved state has:
 
@@ -20,19 +20,16 @@ marks come from the process's *follower* (worker_pools.py), which collects what 
 
 # ruff: noqa: SLF001 - torch's loader has no public name for its persistent iterator
 
-import ctypes
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from zrun.core.errors import CheckpointError
 from zrun.restart.verify.results import Risk
 from zrun.state.data import passes
-from zrun.state.data.worker_generators import GLOBAL_NAMES, State, States
-from zrun.state.loaders.worker_pools import Followed, PoolMark, clock, get_follower, stop_workers
-from zrun.state.tensors.values import encode
+from zrun.state.loaders.pool import Followed, SkipPlan, clock
+from zrun.state.loaders.pool_marks import pack_mark, unpack_mark
+from zrun.state.loaders.worker_pools import get_follower, stop_workers
 from zrun.watch.rank.context import current_rank
 
 
@@ -63,13 +60,13 @@ class TrainingWorkers:
         follower = get_follower() if loader.num_workers else None
         self._followed = None if follower is None else follower.follow(loader)
         self._in_epoch = False
-        self._inside: tuple[int, PoolMark] | None = None
+        self._loaded_plan: SkipPlan | None = None
 
     def begin_epoch(self) -> None:
         """Call before the epoch's iterator is created."""
         self._in_epoch = True
         if self._followed is not None:
-            self._followed.first = None
+            self._followed.first_pass = None
 
     def end_epoch(self) -> None:
         self._in_epoch = False
@@ -78,7 +75,7 @@ class TrainingWorkers:
         """`position` is the batch to which a resume will skip. It must be one of the last that were read."""
         followed = self._followed
         # The epoch's first pass is the training's. A callback may have begun later ones.
-        first_pass = followed.first if followed is not None and self._in_epoch else None
+        first_pass = followed.first_pass if followed is not None and self._in_epoch else None
         if followed is None or first_pass is None:
             return _between_passes(self.loader)
 
@@ -88,10 +85,10 @@ class TrainingWorkers:
         # A pass has an origin only if persistent workers were running before it.
         if first_pass.origin is not None:
             state["running"] = True
-            state["origin"] = None if first_pass.pool.failed else _pack(first_pass.origin, followed)
+            state["origin"] = None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.drawn)
         if first_pass.pool.current is first_pass and not first_pass.pool.stream:
             state["position"] = position
-            state["inside"] = _pack(first_pass.before(position), followed)
+            state["inside"] = pack_mark(first_pass.before(position), followed.drawn)
         return state
 
     @property
@@ -105,22 +102,23 @@ class TrainingWorkers:
         `quietly` omits the warning about other random numbers. `seeks` says that each worker's stream will get its own
         saved state back, so that there is no loss to warn of.
         """
-        if _restore(self.loader, saved, quietly=quietly, seeks=seeks) and saved.get("inside") is not None:
-            self._inside = saved["position"], _unpack(saved["inside"])
+        _restore(self.loader, saved, quietly=quietly, seeks=seeks)
+        if _marks_fit(self.loader, saved) and saved.get("inside") is not None:
+            self._loaded_plan = SkipPlan(saved["position"], unpack_mark(saved["inside"]))
 
     def plan(self, position: int) -> bool:
         """Return whether the workers' states before that batch are known. If so, a pass that starts there gets them."""
-        inside = self._inside
-        self._inside = None
-        if self._followed is None or inside is None or inside[0] != position:
+        plan = self._loaded_plan
+        self._loaded_plan = None
+        if self._followed is None or plan is None or plan.position != position:
             return False
-        self._followed.plan = inside
+        self._followed.next_pass.plan = plan
         return True
 
     def end_plan(self) -> None:
-        self._inside = None
+        self._loaded_plan = None
         if self._followed is not None:
-            self._followed.plan = None
+            self._followed.next_pass.plan = None
 
     def check_order(self) -> None:
         """Call after a resume inside an epoch. Reports if the batches that were skipped may not be those trained on."""
@@ -199,7 +197,7 @@ def _between_passes(loader: Any) -> dict[str, Any]:
     follower = get_follower() if loader.num_workers else None
     followed = None if follower is None else follower.follow(loader)
     pool = None if follower is None else follower.pool_of(loader._iterator)
-    origin = None if pool is None else _pack(pool.carried(), pool.followed)
+    origin = None if pool is None else pack_mark(pool.mark_for_next_pass(), pool.followed.drawn)
     return _facts(loader, followed) | {"running": _is_running(loader), "origin": origin}
 
 
@@ -207,41 +205,49 @@ def _is_running(loader: Any) -> bool:
     return bool(loader.persistent_workers and loader._iterator is not None)
 
 
-def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: bool = False) -> bool:
-    """Start, restore or stop persistent workers as saved. Return whether the saved marks fit this loader."""
-    rank = current_rank()
-    has_same_ranks = saved.get("ranks") == rank.world_size  # otherwise every rank has rank 0's state
-    fits = has_same_ranks and saved["workers"] == loader.num_workers
+def _marks_fit(loader: Any, saved: Mapping[str, Any]) -> bool:
+    return _has_same_ranks(saved) and bool(saved["workers"] == loader.num_workers)
+
+
+def _has_same_ranks(saved: Mapping[str, Any]) -> bool:
+    """With another number of ranks, every rank has loaded rank 0's state."""
+    return bool(saved.get("ranks") == current_rank().world_size)
+
+
+def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: bool = False) -> None:
+    """Start, restore or stop persistent workers as saved."""
+    fits = _marks_fit(loader, saved)
     follower = get_follower() if loader.num_workers else None
     if follower is not None and fits:
         followed = follower.follow(loader)
         followed.reported |= saved["drawn"] is not None
         followed.drawn.update(saved["drawn"] or ())
         followed.seeded = saved["seeded"]
-    if has_same_ranks and not fits:
+    if _has_same_ranks(saved) and not fits:
         _report_other_workers(loader, saved)
 
     if not loader.persistent_workers:
-        return fits
+        return
     if not saved["running"]:
         stop_workers(loader)
-        return fits
+        return
 
-    origin = _unpack(saved["origin"]) if fits and saved["origin"] is not None else None
+    origin = unpack_mark(saved["origin"]) if fits and saved["origin"] is not None else None
     if follower is not None:
         follower.start(loader, origin)
     elif loader._iterator is None:
         # Creating the iterator starts the workers, and the loader keeps it.
         iter(loader)
-    if seeks:
-        return fits
 
+    rank = current_rank()
+    if seeks or rank.rank != 0:
+        return
+    are_restored = origin is not None and follower is not None
     name = type(loader.dataset).__name__
-    if rank.rank == 0 and isinstance(loader.dataset, IterableDataset):
+    if isinstance(loader.dataset, IterableDataset):
         rank.warn(f"the persistent workers of the stream {name} start again, and may have lost what it kept in them")
-    elif rank.rank == 0 and (origin is None or follower is None) and not (quietly or saved.get("seeded")):
+    elif not (are_restored or quietly or saved.get("seeded")):
         rank.warn(f"the persistent workers that load {name} start again, so random numbers that they draw differ")
-    return fits
 
 
 def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
@@ -253,55 +259,3 @@ def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
             f"{saved['dataset']}, or the order of a stream, differs from now on",
             "Keep the number of loader workers for an exact resume.",
         )
-
-
-def _pack(mark: PoolMark | None, followed: Followed) -> dict[str, Any] | None:
-    """Return a mark as one tensor and plain values, or None if a checkpoint cannot hold its pending requests.
-
-    "words" joins the bytes of all generators' states, and "workers" lists [name, byte count, other values] for each.
-    "pending" has the requests, that is the indices of batches, that the workers had yet to answer.
-    """
-    if mark is None or not _is_savable(mark.pending):
-        return None
-    words = bytearray()
-    workers: list[list[Any] | None] = []
-    for states in mark.states:
-        workers.append(
-            None if states is None else [[name, len(state.words), state.rest] for name, state in states.items()]
-        )
-        words += b"".join(state.words for state in (states or {}).values())
-
-    # A dataset may create a generator only at its first read. The probe is a request that triggers this.
-    may_need_probe = not followed.drawn <= GLOBAL_NAMES
-    return {
-        "seed": mark.seed,
-        "workers": workers,
-        "words": torch.frombuffer(words, dtype=torch.uint8) if words else None,
-        "probe": mark.probe if may_need_probe and _is_savable(mark.probe) else [],
-        "pending": mark.pending,
-    }
-
-
-def _unpack(saved: Mapping[str, Any]) -> PoolMark:
-    words = b""
-    if saved["words"] is not None:
-        tensor = saved["words"].cpu().contiguous()
-        words = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
-
-    offset = 0
-    workers: list[States | None] = []
-    for described in saved["workers"]:
-        states: States = {}
-        for name, size, rest in described or ():
-            states[name] = State(words[offset : offset + size], rest)
-            offset += size
-        workers.append(None if described is None else states)
-    return PoolMark(saved["seed"], workers, saved["probe"], saved["pending"])
-
-
-def _is_savable(value: Any) -> bool:
-    try:
-        encode(value, "", {})
-    except CheckpointError:
-        return False
-    return True

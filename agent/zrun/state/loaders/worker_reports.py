@@ -7,8 +7,8 @@ A worker answers with (number, batch). The report takes the place of the number,
 into an inbox and gives the plain number again. So torch, the thread that pins memory and the script receive what they
 always do, and a batch that raises has a report too.
 
-The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches. The data
-cursor's `TakeState` goes the same way.
+The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches. A
+`TakeState`, which asks for the state_dict() of a streamed dataset, goes the same way.
 
 Skipping batches does not advance a worker's generators, and rereading the epoch could take hours. Asking the workers at
 a snapshot would make it wait, and they have read ahead by then.
@@ -19,6 +19,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch._utils import ExceptionWrapper
@@ -139,19 +140,18 @@ class _ReportingWorker:
         self._initial: States | None = None
         self._answered = 0
 
-        self._steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
+        self._restore_steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
         self._dropped_error: ExceptionWrapper | None = None
         self._problem = ""
         self._failed = False
 
         self._data: WorkerData | None = None
         """Follows this worker's copy of the dataset: a stream's state_dict(), and attributes that change."""
-        self._wants_state = False
+        self._wants_stream_state = False
         self._stream_state: TakenState | None = None
         self._changed_counters: list[str] = []
         self._asked_at = 0.0
-        self._restored: frozenset[str] = frozenset()
-        """The generators that had been drawn from before a Restore."""
+        self._drawn_before_restore: frozenset[str] = frozenset()
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
         """Return the next request for torch's loop. The queue from the rank may hold:
@@ -163,24 +163,25 @@ class _ReportingWorker:
         """
         self._info = self._info or get_worker_info()
         while True:
-            while self._steps:
-                if (own_request := self._attempt(self._steps.popleft())) is not None:
+            while self._restore_steps:
+                if (own_request := self._guarded(self._restore_steps.popleft())) is not None:
                     return own_request
             request = self._setup.requests.get(*args, **kwargs)
             if isinstance(request, TakeState):
-                self._wants_state = True
+                self._wants_stream_state = True
             elif isinstance(request, Restore):
-                self._plan(request)
+                self._queue_restore(request)
             else:
                 break
 
         if self._states is None:
-            self._attempt(self._begin)
-        if isinstance(request, tuple) and self._wants_state:
-            self._stream_state = self._attempt(self._take_state) or TakenState(None, self._problem)
-        elif not isinstance(request, tuple) and self._data is not None:  # a new pass, or the worker's end
-            self._attempt(self._data.end_pass)
-        self._wants_state = False
+            self._guarded(self._take_initial_states)
+        is_for_batch = isinstance(request, tuple)
+        if is_for_batch and self._wants_stream_state:
+            self._stream_state = self._guarded(self._take_stream_state) or TakenState(None, self._problem)
+        elif not is_for_batch and self._data is not None:  # a new pass, or the worker's end
+            self._guarded(self._data.end_pass)
+        self._wants_stream_state = False
         self._asked_at = time.monotonic()
         return request
 
@@ -199,7 +200,7 @@ class _ReportingWorker:
                 batch = self._dropped_error
             self._dropped_error = None
 
-        changed = self._attempt(self._changes) or {}
+        changed = self._guarded(self._collect_changes) or {}
         busy_s = time.monotonic() - self._asked_at
         dataset_fields = (busy_s, self._stream_state, self._changed_counters)
         report = Report(self._info.id, number, self._initial, changed, self._problem, *dataset_fields)
@@ -209,7 +210,7 @@ class _ReportingWorker:
         self._initial = None
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
-    def _attempt(self, action: Callable[[], Any]) -> Any:
+    def _guarded(self, action: Callable[[], Any]) -> Any:
         """Return the result of `action`. After any error, note the problem and return None from then on."""
         if self._failed:
             return None
@@ -220,57 +221,65 @@ class _ReportingWorker:
             self._problem = f"{type(error).__name__}: {message_of(error)}"
             return None
 
-    def _search(self) -> None:
+    def _find_generators(self) -> None:
         holders = {"dataset": self._info.dataset, "collate_fn": self._setup.collate_fn, "init_fn": self._setup.init_fn}
         self._generators |= worker_generators.find(holders)
         if len(self._generators) > worker_generators.MAX_GENERATORS:
             raise OverflowError(f"they have more than {worker_generators.MAX_GENERATORS} generators")
 
-    def _read(self) -> States:
+    def _read_generators(self) -> States:
         return {name: worker_generators.read(generator) for name, generator in self._generators.items()}
 
-    def _begin(self) -> None:
-        self._search()
+    def _take_initial_states(self) -> None:
+        self._find_generators()
         self._data = self._data or WorkerData(self._info, self._setup.seeking, self._generators)
-        self._states = self._read()
+        self._states = self._read_generators()
         self._initial = self._states
 
-    def _take_state(self) -> TakenState:
+    def _take_stream_state(self) -> TakenState:
         assert self._data is not None
-        self._data.drawn |= self._restored
-        return self._data.take_state(self._read())
+        self._data.drawn |= self._drawn_before_restore
+        return self._data.take_state(self._read_generators())
 
-    def _changes(self) -> States:
+    def _collect_changes(self) -> States:
         assert self._data is not None
         self._answered += 1
         # Loading a batch may create a generator. A search is slow, so it runs only after answers 1, 2, 4, ...
         if self._answered.bit_count() == 1:
-            self._search()
+            self._find_generators()
             self._changed_counters = self._data.changed_counters()
 
         before = self._states or {}
-        self._states = self._read()
+        self._states = self._read_generators()
         changed = {name: state for name, state in self._states.items() if state != before.get(name)}
         self._data.drawn.update(changed)
         return changed
 
-    def _plan(self, restore: Restore) -> None:
-        """Queue the steps of a Restore: load the probe if needed, set the generators, and load the pending requests."""
+    # Restoring
 
-        def missing() -> list[str]:
-            self._search()
-            return sorted((restore.drawn & restore.states.keys()) - self._generators.keys())
-
-        def probe() -> tuple[None, Any] | None:
-            return (None, restore.probe[0]) if restore.probe and missing() else None
-
-        def write() -> None:
-            if names := missing():
-                self._problem = f"the generator {names[0]} does not exist any more"
-            for name in restore.states.keys() & self._generators.keys():
-                worker_generators.write(self._generators[name], restore.states[name])
-
+    def _queue_restore(self, restore: Restore) -> None:
         self._states = None
-        self._restored = restore.drawn
-        self._steps += [probe, write]
-        self._steps += [lambda request=request: (None, request) for request in restore.pending]  # type: ignore[misc]
+        self._drawn_before_restore = restore.drawn
+        self._restore_steps.append(partial(self._probe, restore))
+        self._restore_steps.append(partial(self._set_generators, restore))
+        self._restore_steps.extend(partial(_unnumbered_request, indices) for indices in restore.pending)
+
+    def _probe(self, restore: Restore) -> tuple[None, Any] | None:
+        if restore.probe and self._missing_generators(restore):
+            return _unnumbered_request(restore.probe[0])
+        return None
+
+    def _set_generators(self, restore: Restore) -> None:
+        if names := self._missing_generators(restore):
+            self._problem = f"the generator {names[0]} does not exist any more"
+        for name in restore.states.keys() & self._generators.keys():
+            worker_generators.write(self._generators[name], restore.states[name])
+
+    def _missing_generators(self, restore: Restore) -> list[str]:
+        self._find_generators()
+        return sorted((restore.drawn & restore.states.keys()) - self._generators.keys())
+
+
+def _unnumbered_request(indices: Any) -> tuple[None, Any]:
+    """Return a request that torch's loop loads, and whose answer `put` drops."""
+    return None, indices

@@ -1,0 +1,288 @@
+"""Keeps the recent states of the random generators in a *pool*, the worker processes of one DataLoader iterator.
+
+A *pass* is one iteration over the loader. Only a pool of persistent workers makes several.
+
+Workers report their generators with each batch (worker_reports.py). torch gives batch n of a pass to worker
+n % num_workers, and each worker answers in order. So the state of the workers before any recent batch is known, however
+far they have read ahead. To continue there, a new pass skips the earlier indices, starts with the right worker, and
+first sends each worker its state.
+
+For example, to continue at batch 10 with 4 workers, workers 0 to 3 get their states from after batches 8, 9, 6 and 7,
+and worker 2 goes first. Such a set of states is a *mark*. A *request* is the indices of one batch.
+
+A stream cannot skip by index. Its workers report their copy's state_dict() on request, which new workers can load.
+
+These private attributes of torch's iterator are used:
+
+    _index_queues              each worker's queue of requests
+    _worker_queue_idx_cycle    yields the worker that gets the next request
+    _workers_status            whether each worker still has data
+    _send_idx                  the number of the next request in this pass
+    _task_info                 the outstanding requests, in a new dict for each pass
+"""
+
+# ruff: noqa: SLF001 - torch's iterators have no public attributes
+
+import itertools
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from torch.utils.data import IterableDataset
+
+from zrun.restart.verify.results import Risk
+from zrun.state.data.worker_generators import States
+from zrun.state.loaders import worker_reports
+from zrun.state.loaders.pool_marks import PoolMark
+from zrun.state.loaders.worker_reports import Report, Restore
+from zrun.state.marks.in_worker import SeekingInit, TakeState
+from zrun.state.marks.stream_state import TakenState
+from zrun.watch.rank.context import current_rank
+
+_LOOK_BACK: Final = 8
+"""The states before this many of the last batches that the rank has received are kept."""
+_BEFORE_FIRST_BATCH: Final = -1
+
+clock = itertools.count()
+"""Orders the starts of passes."""
+
+
+class SkipPlan(NamedTuple):
+    """If a pass starts at this position, its workers start from this mark."""
+
+    position: int
+    mark: PoolMark
+
+
+@dataclass
+class NextPass:
+    """What a resume asks of a loader's next pass."""
+
+    plan: SkipPlan | None = None
+    only_starts_workers: bool = False
+    seed: int | None = None
+    """Replaces torch's base seed for new workers."""
+    stream_parts: list[dict[str, Any]] | None = None
+    """The saved states from which new workers continue their streams, in the order of their turns."""
+
+
+@dataclass(eq=False)
+class Followed:
+    """What is known about one DataLoader, across all its pools."""
+
+    name: str
+    """The class of its dataset."""
+    first_pass: "PoolPass | None" = None
+    """The epoch's first pass, once it has begun. A callback may begin others, to look at a batch."""
+    reported: bool = False
+    """One of its workers has reported, in this attempt or an earlier one."""
+    drawn: set[str] = field(default_factory=set)
+    """The names of the generators that its workers have used."""
+    seeded: bool = False
+    """Each batch is seeded by its indices, so it does not matter which worker loads it."""
+    next_pass: NextPass = field(default_factory=NextPass)
+    busy_s: list[float] = field(default_factory=list)
+    """How long each worker has worked on the pass that has reported last."""
+    changed_counters: set[str] = field(default_factory=set)
+    """The attributes of the dataset that change in the workers."""
+
+
+class PoolPass:
+    """The recent states of each worker, by the position in the pass after which it had them."""
+
+    def __init__(self, pool: "Pool", origin: PoolMark | None, depth: int) -> None:
+        self.pool = pool
+        self.origin = origin
+        """The mark with which persistent workers began this pass. None if the workers were started for it."""
+        self.began = next(clock)
+        self.skipped = 0
+        """How many batches a resume has left out. A batch's position is this plus torch's number of its request."""
+        self.busy_s = [0.0] * pool.size
+        self._history: list[deque[tuple[int, States]]] = [deque(maxlen=depth) for _ in range(pool.size)]
+        if origin is not None:
+            self.start_from(origin)
+
+    def start_from(self, mark: PoolMark) -> None:
+        for worker, states in enumerate(mark.states):
+            if states is not None:
+                self.add(worker, _BEFORE_FIRST_BATCH, states)
+
+    def add(self, worker: int, position: int, states: States) -> None:
+        self._history[worker].append((position, states))
+
+    def before(self, position: int) -> PoolMark | None:
+        """Return the workers as they were before a batch whose predecessors have been received, if that is known."""
+        self.pool.collect()
+        if self.pool.failed or position < self.skipped:
+            return None
+        states = []
+        for history in self._history:
+            earlier = [worker_states for last_loaded, worker_states in history if last_loaded < position]
+            # The worker's states before that batch have already dropped out of its history.
+            if history and not earlier:
+                return None
+            states.append(earlier[-1] if earlier else None)
+        return self.pool.mark(states)
+
+
+class Pool:
+    """The workers of one iterator. It does not keep the iterator alive, because that would keep the workers too.
+
+    Reports arrive in `_inbox`, possibly in the thread that pins memory. Everything else happens in the reading thread.
+
+    For each request, the hooks call `before_request`, then `skipped` if a resume leaves batches out, and `requested`.
+    """
+
+    def __init__(self, followed: Followed, loader: Any) -> None:
+        self.followed = followed
+        self.size: int = loader.num_workers
+        self.stream = isinstance(loader.dataset, IterableDataset)
+        self.seed = 0
+        self.failed = False
+        self.current: PoolPass | None = None
+        self.stream_states: dict[int, TakenState] = {}
+        """The answers to `request_stream_states`, by the number of the batch that each has come with."""
+        self.seeking: SeekingInit | None = None
+        """The worker_init_fn that loads the saved parts of a stream, until the first pass begins."""
+
+        self._max_owed_answers: int = loader.prefetch_factor + 1
+        # The inbox is bounded, because nobody empties it after an error.
+        self._inbox: deque[Report] = deque(maxlen=self.size * self._max_owed_answers)
+        self.address = next(clock)
+        worker_reports.inboxes[self.address] = self._inbox
+
+        self._latest: list[States | None] = [None] * self.size
+        """Each worker's states as of its last report."""
+        self._unanswered: dict[int, Any] = {}
+        """The requests of the current pass, by their number. Those for a stream are not kept."""
+        self._probe: list[Any] = []
+        self._restored: PoolMark | None = None
+        """The workers were told to return to this mark, and will report at the start of the next pass."""
+        self._tasks: object = None
+        """torch's `_task_info` of the current pass. Another object there shows that a new pass has begun."""
+
+    # Requests
+
+    def before_request(self, iterator: Any) -> None:
+        """Call before the iterator takes indices from its sampler."""
+        self.collect()
+        if iterator._task_info is not self._tasks:
+            self._begin_pass(iterator)
+
+    def _begin_pass(self, iterator: Any) -> None:
+        # torch has waited until all workers had answered everything from the previous pass.
+        origin = None if self.current is None else self.mark(self._latest)
+        self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
+        self._tasks = iterator._task_info
+        self._unanswered.clear()
+        self.stream_states.clear()
+
+        if self.seeking is not None:
+            iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
+            self.seeking = None
+        self._restored = None
+        if self.followed.first_pass is None and not self.followed.next_pass.only_starts_workers:
+            self.followed.first_pass = self.current
+            self._follow_plan(iterator, self.current)
+
+    def requested(self, iterator: Any, indices: Any) -> None:
+        """Call with the indices that the iterator is about to send."""
+        request = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
+        self._probe = [request]
+        if not self.stream:
+            self._unanswered[iterator._send_idx] = request
+
+    # Reports
+
+    def collect(self) -> None:
+        """Take in the reports that have arrived."""
+        while self._inbox and self.current is not None:
+            report = self._inbox.popleft()
+            # A report has only the generators that have changed. They are laid over the worker's last full states,
+            # which a worker that was just started or restored sends along as `initial`.
+            states = (report.initial or self._latest[report.worker] or {}) | report.changed
+            self._latest[report.worker] = states
+            self.followed.reported = True
+            self.followed.drawn.update(report.changed)
+
+            # Only an answer with a batch has a number. The other kind acknowledges the start of a new pass.
+            if isinstance(report.number, int):
+                self._unanswered.pop(report.number, None)
+                self._collect_dataset_facts(self.current, report)
+                if report.initial is not None:
+                    self.current.add(report.worker, _BEFORE_FIRST_BATCH, report.initial)
+                self.current.add(report.worker, self.current.skipped + report.number, states)
+
+            if report.problem and not self.failed:
+                self.failed = True
+                current_rank().report_risk(
+                    Risk.INEXACT_RESUME,
+                    f"the random numbers of the workers that load {self.followed.name} cannot be restored "
+                    f"({report.problem})",
+                    "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
+                )
+
+    def _collect_dataset_facts(self, current: PoolPass, report: Report) -> None:
+        current.busy_s[report.worker] += report.busy_s
+        self.followed.busy_s = current.busy_s
+        self.followed.changed_counters.update(report.changed_counters)
+        if report.stream_state is not None:
+            self.stream_states[report.number] = report.stream_state
+
+    def request_stream_states(self, iterator: Any) -> None:
+        """Have each worker take the state of its stream before the next batch that is requested of it."""
+        for queue, is_active in zip(iterator._index_queues, iterator._workers_status, strict=True):
+            if is_active:
+                queue.put(TakeState())
+
+    # Saving
+
+    def mark(self, states: list[States | None], pending: list[list[Any]] | None = None) -> PoolMark:
+        return PoolMark(self.seed, list(states), self._probe, pending or [[] for _ in states])
+
+    def mark_for_next_pass(self) -> PoolMark | None:
+        """Return what persistent workers would take into a pass that began now, if that is known.
+
+        The workers first load all that was requested for the current pass, even if nobody reads it, so the mark lists
+        those requests. It lists none for a stream, whose batches cannot be loaded again without all earlier ones.
+        """
+        self.collect()
+        if self.failed or self.current is None:
+            return None
+        if self._restored is not None:
+            return self._restored
+        pending: list[list[Any]] = [[] for _ in range(self.size)]
+        for number, request in self._unanswered.items():
+            worker = (self.current.skipped + number) % self.size
+            pending[worker].append(request)
+        return self.mark(self._latest, pending)
+
+    # Resuming
+
+    def skipped(self, iterator: Any, count: int) -> None:
+        """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
+        assert self.current is not None
+        self.current.skipped = count
+        # Advance the turn to the worker that would have loaded batch `count`.
+        for _ in range(count % self.size):
+            next(iterator._worker_queue_idx_cycle)
+        self._follow_plan(iterator, self.current)
+
+    def _follow_plan(self, iterator: Any, current: PoolPass) -> None:
+        """Send the workers their saved states, if the pass starts at the position to which those belong."""
+        plan = self.followed.next_pass.plan
+        if plan is not None and plan.position == current.skipped:
+            self.followed.next_pass.plan = None
+            self._send(iterator, plan.mark)
+            current.start_from(plan.mark)
+
+    def restore(self, iterator: Any, mark: PoolMark) -> None:
+        """Make persistent workers begin their next pass from `mark`."""
+        self._send(iterator, mark)
+        self._restored = mark
+
+    def _send(self, iterator: Any, mark: PoolMark) -> None:
+        drawn = frozenset(self.followed.drawn)
+        self._probe = self._probe or mark.probe
+        for queue, states, pending in zip(iterator._index_queues, mark.states, mark.pending, strict=True):
+            queue.put(Restore(states or {}, drawn, mark.probe, pending))

@@ -1,0 +1,81 @@
+"""The random generators of a DataLoader's workers at one point, and the form in which a save holds them.
+
+A *pool* is the set of workers of one iterator, and a *request* is the indices of one batch.
+"""
+
+import ctypes
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.state.data.worker_generators import GLOBAL_NAMES, State, States
+from zrun.state.tensors.values import encode
+
+
+@dataclass(frozen=True, slots=True)
+class PoolMark:
+    """The workers of a pool at one point in their requests."""
+
+    seed: int
+    """torch's base seed, which `get_worker_info()` shows."""
+    states: list[States | None]
+    """For each worker. None if it had not answered yet."""
+    probe: list[Any]
+    """At most one request, which a restored worker loads and drops if a generator exists only after a first load."""
+    pending: list[list[Any]]
+    """For each worker, the requests between its states and that point."""
+
+
+def pack_mark(mark: PoolMark | None, drawn: set[str]) -> dict[str, Any] | None:
+    """Return a mark as one tensor and plain values, or None if a checkpoint cannot hold its pending requests.
+
+    "words" joins the bytes of all generators' states, and "workers" lists [name, byte count, other values] for each.
+    `drawn` names the generators that the workers have used.
+    """
+    if mark is None or not _is_savable(mark.pending):
+        return None
+    words = bytearray()
+    workers: list[list[Any] | None] = []
+    for states in mark.states:
+        workers.append(
+            None if states is None else [[name, len(state.words), state.rest] for name, state in states.items()]
+        )
+        words += b"".join(state.words for state in (states or {}).values())
+
+    # A dataset may create a generator only at its first read. The probe is a request that triggers this.
+    may_need_probe = not drawn <= GLOBAL_NAMES
+    return {
+        "seed": mark.seed,
+        "workers": workers,
+        "words": torch.frombuffer(words, dtype=torch.uint8) if words else None,
+        "probe": mark.probe if may_need_probe and _is_savable(mark.probe) else [],
+        "pending": mark.pending,
+    }
+
+
+def unpack_mark(saved: Mapping[str, Any]) -> PoolMark:
+    words = b""
+    if saved["words"] is not None:
+        tensor = saved["words"].cpu().contiguous()
+        words = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+
+    offset = 0
+    workers: list[States | None] = []
+    for described in saved["workers"]:
+        states: States = {}
+        for name, size, rest in described or ():
+            states[name] = State(words[offset : offset + size], rest)
+            offset += size
+        workers.append(None if described is None else states)
+    return PoolMark(saved["seed"], workers, saved["probe"], saved["pending"])
+
+
+def _is_savable(value: Any) -> bool:
+    try:
+        encode(value, "", {})
+    except CheckpointError:
+        return False
+    return True

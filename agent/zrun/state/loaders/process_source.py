@@ -1,0 +1,158 @@
+"""Takes and loads the state of a stream (an IterableDataset) or of a stateful loader in the rank's own process.
+
+A *mark* is that state before one batch. Here it has a single *part*, with the state_dict() and the random generators.
+The *origin* is the mark before the first batch. The `Track` counts the batches of a pass, says when a mark is due, and
+keeps the marks. In a *seek*, `open` starts a pass at a mark. If that leads to the wrong batches, `undo` follows.
+"""
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from zrun.state.data import worker_generators
+from zrun.state.loaders.sources import Source, is_stream
+from zrun.state.loaders.worker_pools import stop_workers
+from zrun.state.marks import stream_state
+from zrun.state.marks.stream_state import StreamState, TakenState
+from zrun.state.marks.track import Mark, Track
+from zrun.watch.objects.global_states import preserve_states
+
+
+class InProcess(Source):
+    """A loader with a state of its own, or a stream that is read without workers. Either is the `owner`.
+
+    A state counts only once the next batch has arrived: a stream that has just ended may describe its next pass.
+    """
+
+    def __init__(self, loader: Any, owner: Any) -> None:
+        super().__init__(loader)
+        self.has_own_state = owner is loader
+        self._owner = owner
+        self._limit_mib = stream_state.LOADER_MIB if self.has_own_state else stream_state.DATASET_MIB
+        self._state = StreamState(owner, self._limit_mib)
+        self._taken: TakenState | None = None
+        """The state from `before_read`, which `after_read` turns into a mark. Its `part` is None after a failure."""
+        self._takes = 0
+        self._generators: dict[str, Any] = {}
+        self._loaded_part: dict[str, Any] | None = None
+        """The part that `open` has loaded. Its generators are restored just before the first read."""
+        self._before_seek: _Backup | None = None
+        self._has_stopped_workers = False
+
+    def before_read(self, track: Track, iterator: Any) -> None:  # noqa: ARG002
+        self._taken = None
+        if self._loaded_part is not None:
+            self._find_generators()
+            stream_state.restore_generators(self._loaded_part, self._generators)
+            self._loaded_part = None
+        elif not track.position:
+            self.take_origin(track)
+        elif track.wants_mark():
+            self._taken = self._take()
+
+    def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:  # noqa: ARG002
+        if not track.position and track.origin is not None:
+            track.origin.digest = digest
+        if self._taken is None:
+            return
+        if self._taken.part is None:
+            track.give_up(self._taken.obstacle)
+        else:
+            track.add(Mark(track.position, [self._taken.part], digest, track.read_s), self._taken.cost_s)
+
+    def take_origin(self, track: Track) -> None:
+        # An error is no obstacle yet, because many streams have no state before their first sample.
+        if track.origin is None and (part := self._take().part) is not None:
+            track.origin = Mark(0, [part])
+
+    def _take(self) -> TakenState:
+        self._takes += 1
+        if self._takes.bit_count() == 1:  # a search is slow, so it runs only for takes 1, 2, 4, ...
+            self._find_generators()
+        states = {name: worker_generators.read(generator) for name, generator in self._generators.items()}
+        return self._state.take(states)
+
+    def _find_generators(self) -> None:
+        if not getattr(self.loader, "num_workers", 0):
+            holders = {name: getattr(self.loader, name, None) for name in ("dataset", "collate_fn")}
+            self._generators = worker_generators.find_global()
+            held = worker_generators.find_held(holders)
+            if len(held) <= worker_generators.MAX_GENERATORS:
+                self._generators |= held
+
+    def open(self, mark: Mark, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        self._stop_workers()  # they have copies of the dataset, which the load would not reach
+        self._before_seek = _Backup(self._owner)
+        (self._loaded_part,) = mark.parts
+        self._state.load(self._loaded_part)
+        iterator = iterate()
+        # Note which attributes the load has set, so that `end_pass` can keep them from affecting later epochs.
+        self._state.loaded()
+        return iterator
+
+    def undo(self) -> None:
+        if self._before_seek is not None:
+            self._stop_workers()
+            self._before_seek.restore()
+        self._before_seek = None
+        self._loaded_part = None
+        self._state = StreamState(self._owner, self._limit_mib)
+
+    def end_pass(self) -> None:
+        self._state.end_pass()
+        keeps_streams = getattr(self.loader, "persistent_workers", False) and is_stream(self.loader)
+        if self._before_seek is not None and keeps_streams:
+            self._stop_workers()  # zrun cannot remove what the load has left in the loader's own workers
+            self._has_stopped_workers = True
+        self._before_seek = None
+
+    def begin(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        if not self._has_stopped_workers:
+            return iterate()
+
+        # `end_pass` has stopped persistent workers. Starting them again draws a seed that an undisturbed run would not
+        # draw, so the draw is undone. Some loaders start their workers only at the first read.
+        self._has_stopped_workers = False
+        with preserve_states():
+            iterator = iterate()
+        return _first_read_isolated(iterator)
+
+    def _stop_workers(self) -> None:
+        if isinstance(self.loader, DataLoader) and self.loader.num_workers:
+            stop_workers(self.loader)
+
+
+def _first_read_isolated(iterator: Iterator[Any]) -> Iterator[Any]:
+    """Yield the batches, and undo what the first read draws from the global generators."""
+    with preserve_states():
+        first = list(islice(iterator, 1))
+    yield from first
+    yield from iterator
+
+
+class _Backup:
+    """A stream or a loader as it was before a seek: its attributes, and the state that covers what lies deeper."""
+
+    def __init__(self, owner: Any) -> None:
+        streams = stream_state.nested_streams(owner).values()
+        self._attributes = [(stream, dict(vars(stream))) for stream in streams]
+
+        # A DataLoader starts each pass from its beginning, and its state_dict() may start workers.
+        self._state = StreamState(owner.dataset if isinstance(owner, DataLoader) else owner, stream_state.LOADER_MIB)
+        self._part = self._state.take({}).part
+
+    def restore(self) -> None:
+        self._restore_attributes()
+        if self._part is not None:
+            try:
+                self._state.load(self._part)
+            except Exception:  # the seek has failed in the same way, and the re-read is checked too
+                self._part = None
+            self._restore_attributes()
+
+    def _restore_attributes(self) -> None:
+        for stream, attributes in self._attributes:
+            vars(stream).clear()
+            vars(stream).update(attributes)
