@@ -6,8 +6,8 @@ position, which is a batch number.
 Batches are numbered from 1 across all epochs, and that number is the *ordinal*. A *quarantined* batch is one that zrun
 skips, because it has made the job fail. Session calls `attach` and `seek`, iterates, and saves `cursor()`.
 
-There are two ways to read. For a dataset with indices, `plan` computes each batch's samples and `_mapped` loads this
-rank's share. For a stream, `_streamed` reads all samples and keeps this rank's share.
+There are two ways to read. For a dataset with indices, `plan` computes each batch's samples and `_read_by_index` loads
+this rank's share. For a stream, `_read_stream` reads all samples and keeps this rank's share.
 """
 
 from collections.abc import Iterable, Iterator
@@ -130,8 +130,8 @@ class Loader:
         self._user_dataset = dataset
         self._sampler = sampler
         self._epochs = epochs
-        # `_own_seed` stays as it was passed. If that is None, `attach` sets `_seed` to the job's seed.
-        self._seed = self._own_seed = seed
+        # Without an argument, `attach` sets `_seed` to the job's seed.
+        self._seed = self._seed_argument = seed
         self._collate = options.pop("collate_fn", None) or default_collate
         self._options = options
 
@@ -139,23 +139,270 @@ class Loader:
         self._place: tuple[int, int] | None = None
         """(rank, world size). None until `attach`."""
         self._ordinal_done = 0
-        self._ended: list[list[int]] = []
+        self._ended_epochs: list[list[int]] = []
         """For a stream, [global batches, samples] of each completed epoch."""
         self._quarantined: frozenset[str] = frozenset()
         self._plans: Plans | None = None
-        """During `_mapped`, the DataLoader's batch sampler. It keeps each plan until the batch has arrived."""
+        """During `_read_by_index`, the DataLoader's batch sampler. It keeps each plan until the batch has arrived."""
         self._is_iterating = False
         self._cached_index: BatchIndex | None = None
         self._sampler_state: SamplerState | None = None
-        self._drawn: samplers.MaterializedOrder | None = None
+        self._materialized_order: samplers.MaterializedOrder | None = None
         """The epoch's whole order, if the sampler can only be iterated."""
-        self._planned: dict[int, list[int]] = {}
+        self._planned_indices: dict[int, list[int]] = {}
         """Ordinal -> indices that the sampler has given for batches not yet consumed."""
         self.digest = 0
         """Running checksum of the global batches consumed in this process; equal on ranks that see the same data."""
 
         if self._kind in {"samples", "shards"}:
             self._batch_index()  # reject an empty or too small dataset early
+
+    # Reading
+
+    def attach(self, rank: int, world_size: int, seed: int) -> None:
+        """Bind the Loader to a rank. Session calls this. `seed` applies unless the Loader has its own."""
+        self._refuse_while_reading()
+        self._place = (rank, world_size)
+        if self._seed is None:
+            self._seed = seed
+        self._cached_index = None
+        self._planned_indices = {}
+        if self._sampler is not None:
+            self._sampler_state = SamplerState(self._sampler, self.dataset)
+        # Build the index now: that also creates `_materialized_order`, into which a restore may load.
+        self._batch_index()
+
+    def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
+        """Set the position without reading any data. Session calls this on every rank.
+
+        Args:
+            ordinal_done: The number of the last consumed global batch, or 0 to start at the beginning.
+            quarantined: The ids of batches to skip.
+            ended: For a stream, the completed epochs from `facts()`.
+
+        Raises:
+            UsageError: If the Loader is being iterated.
+
+        """
+        self._refuse_while_reading()
+        self._ordinal_done = ordinal_done
+        self._quarantined = frozenset(quarantined)
+        self._ended_epochs = [list(epoch) for epoch in ended]
+
+    def _refuse_while_reading(self) -> None:
+        if self._is_iterating:
+            raise UsageError("the Loader is being iterated; call attach() and seek() before iteration starts")
+
+    def __iter__(self) -> Iterator[Share]:
+        """Yield this rank's Share of each global batch, across epochs. Scripts use `Session.steps` instead.
+
+        Raises:
+            UsageError: If the Loader is not attached to a rank or is already being iterated.
+
+        """
+        if self._is_iterating:
+            raise UsageError("the Loader is already being iterated")
+        if self._place is None:
+            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+
+        self._is_iterating = True
+        # A separate generator keeps DataLoader from consuming the script's random numbers.
+        generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
+        # Our datasets collate each micro-batch themselves, so DataLoader must pass their items on as they are.
+        options = {"generator": generator, "collate_fn": as_is, **self._options}
+        try:
+            yield from (
+                self._read_stream(self._place, options) if self._kind == "stream" else self._read_by_index(options)
+            )
+        finally:
+            self._is_iterating = False
+            self._plans = None
+
+    def _read_by_index(self, options: dict[str, Any]) -> Iterator[Share]:
+        self._plans = plans = Plans(self.plan, self._ordinal_done)
+        dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
+        batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
+        for micro_batches in batches:
+            plan = plans.arrived()
+            self._ordinal_done = plan.batch_id.ordinal
+            if self._sampler is not None:
+                self._planned_indices = {
+                    ordinal: indices
+                    for ordinal, indices in self._planned_indices.items()
+                    if ordinal > self._ordinal_done
+                }
+                self.digest = crc32(str(plan.batch_id).encode(), self.digest)
+            share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
+            yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
+
+    def _read_stream(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
+        config = StreamConfig(
+            seed=self.seed,
+            global_batch=self.global_batch,
+            micro_batch=self.micro_batch,
+            drop_last=self.drop_last,
+            place=place,
+            max_epochs=self._epochs,
+            quarantined=self._quarantined,
+            name=self._batch_index().named,
+            collate=self._collate,
+        )
+        stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended_epochs)
+        for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
+            self.digest = crc32(b"%d" % digest, self.digest)
+            self._ordinal_done = batch_id.ordinal
+            self._ended_epochs = ended
+            yield self._share(batch_id, micro, weights, samples, skipped)
+
+    def _share(
+        self, batch_id: BatchId, micro_batches: list[Any], weights: list[float], samples: int, skipped: list[BatchId]
+    ) -> Share:
+        data = micro_batches[0] if self.micro_batch is None else micro_batches
+        return Share(
+            batch_id,
+            data,
+            parts=micro_batches,
+            part_weights=weights,
+            samples=samples,
+            weight=sum(weights),
+            skipped=skipped,
+        )
+
+    # Which samples a batch has
+
+    def plan(self, after: int) -> BatchPlan | None:
+        """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
+        if self._place is None:
+            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
+
+        batches = self._batch_index()
+        skipped = []
+        while True:
+            after += 1
+            span = batches.span(after)
+            if self._epochs is not None and span.epoch >= self._epochs:
+                return None
+            indices = self._planned_indices.get(after) or batches.indices_in(span)
+            if self._sampler is not None:
+                self._planned_indices[after] = indices
+            batch_id = batches.named(span.epoch, after, indices)
+            if not (self._quarantined and batch_id.is_in(self._quarantined)):
+                break
+            skipped.append(batch_id)
+
+        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch.
+        share = cut(len(indices), *self._place, self.micro_batch)
+        # A sampler may repeat an index within an epoch, so its samples are seeded by position.
+        draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
+        keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
+        # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
+        return BatchPlan(batch_id, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
+
+    def upcoming(self) -> BatchId | None:
+        """Return the id of the next batch without reading it, or None if the data is exhausted.
+
+        The id is wrong if a stream's epoch ends with an incomplete batch. The yielded Share has the correct one.
+        """
+        if self._kind == "stream":
+            return self._upcoming_of_stream()
+        plan = self.plan(self._ordinal_done) if self._plans is None else self._plans.upcoming()
+        return plan.batch_id if plan is not None else None
+
+    def _upcoming_of_stream(self) -> BatchId | None:
+        if self._epochs is not None and len(self._ended_epochs) >= self._epochs:
+            return None
+        ordinal = self._ordinal_done + 1
+        while (batch_id := self.batch_id(ordinal)).is_in(self._quarantined):
+            ordinal += 1
+        return batch_id
+
+    def _batch_index(self) -> BatchIndex:
+        """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
+        if self._cached_index is None:
+            epochs: Epochs | None = None
+            if self._kind == "sampler":
+                epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
+                self._materialized_order = epochs if isinstance(epochs, samplers.MaterializedOrder) else None
+            elif self._kind == "samples" and self.shuffle and len(self.dataset):
+                epochs = CachedShuffle(len(self.dataset), self.seed)
+
+            if epochs is not None:
+                samples = epochs.size
+            elif self._kind == "stream":
+                samples = 0
+            else:
+                samples = len(self.dataset)
+            shards = self.dataset.lengths if self._kind == "shards" else []
+            facts = DataFacts(
+                kind=self._kind,
+                fingerprint=self.fingerprint(),
+                seed=self.seed,
+                global_batch=self.global_batch,
+                drop_last=self.drop_last,
+                shuffle=self.shuffle,
+                samples=samples,
+                shards=shards,
+            )
+            self._cached_index = BatchIndex(facts, epochs)
+        return self._cached_index
+
+    def indices(self, ordinal: int) -> list[int]:
+        """Return the sample indices of global batch `ordinal` (from 1).
+
+        For a stream, they are positions in the epoch.
+        """
+        return self._current_index().indices(ordinal)
+
+    def batch_id(self, ordinal: int) -> BatchId:
+        """Return the id of global batch `ordinal` (from 1), which is the same at any world size."""
+        return self._current_index().name(ordinal)
+
+    def _current_index(self) -> BatchIndex:
+        """Return the batch index, updated with a stream's known epoch lengths."""
+        return BatchIndex(self.facts()) if self._kind == "stream" else self._batch_index()
+
+    # Saving
+
+    @property
+    def done(self) -> int:
+        """The number of the last global batch that was yielded."""
+        return self._ordinal_done
+
+    def cursor(self, done: int | None = None) -> DataCursor:
+        """Return the position to checkpoint: after batch `done`, or by default the current one."""
+        done = self._ordinal_done if done is None else done
+        next_span = self._current_index().span(done + 1)
+        return {
+            "ordinal": done,
+            "epoch": next_span.epoch,
+            "offset": next_span.start,
+            "seed": self.seed,
+            "data": self.facts().to_dict(),
+        }
+
+    def sampler_state(self) -> dict[str, Any]:
+        """The sampler's state, and the indices already drawn from it. Requires `attach`."""
+        assert self._sampler_state is not None
+        return {
+            "identity": self._identity(),
+            "sampler": self._sampler_state.state_dict(),
+            "drawn": self._materialized_order.state_dict() if self._materialized_order is not None else None,
+            "planned": dict(self._planned_indices),
+        }
+
+    def load_sampler_state(self, state: dict[str, Any]) -> None:
+        """Restore the result of `sampler_state`. It is ignored if the data has changed (see --allow-changed)."""
+        assert self._sampler_state is not None
+        if state["identity"] == self._identity():
+            self._sampler_state.load_state_dict(state["sampler"])
+            self._planned_indices = state["planned"]
+            if self._materialized_order is not None and state["drawn"] is not None:
+                self._materialized_order.load_state_dict(state["drawn"])
+
+    def _identity(self) -> list[Any]:
+        return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batch_index().facts.samples]
+
+    # Describing the data
 
     def __len__(self) -> int:
         """Return the number of global batches per epoch. Raises TypeError for a stream."""
@@ -181,75 +428,19 @@ class Loader:
         """The user's objects that produce the batches, by argument name."""
         return {"dataset": self._user_dataset, "collate_fn": self._collate, "sampler": self._sampler}
 
-    def sampler_state(self) -> dict[str, Any]:
-        """The sampler's state, and the indices already drawn from it. Requires `attach`."""
-        assert self._sampler_state is not None
-        return {
-            "identity": self._identity(),
-            "sampler": self._sampler_state.state_dict(),
-            "drawn": self._drawn.state_dict() if self._drawn is not None else None,
-            "planned": dict(self._planned),
-        }
-
-    def load_sampler_state(self, state: dict[str, Any]) -> None:
-        """Restore the result of `sampler_state`. It is ignored if the data has changed (see --allow-changed)."""
-        assert self._sampler_state is not None
-        if state["identity"] == self._identity():
-            self._sampler_state.load_state_dict(state["sampler"])
-            self._planned = state["planned"]
-            if self._drawn is not None and state["drawn"] is not None:
-                self._drawn.load_state_dict(state["drawn"])
-
-    def _identity(self) -> list[Any]:
-        return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batch_index().facts.samples]
-
-    def attach(self, rank: int, world_size: int, seed: int) -> None:
-        """Bind the Loader to a rank. Session calls this. `seed` applies unless the Loader has its own."""
-        self._refuse_while_reading()
-        self._place = (rank, world_size)
-        if self._seed is None:
-            self._seed = seed
-        self._cached_index = None
-        self._planned = {}
-        if self._sampler is not None:
-            self._sampler_state = SamplerState(self._sampler, self.dataset)
-        # Build the index now: that also creates `_drawn`, into which a restore may load.
-        self._batch_index()
-
-    def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
-        """Set the position without reading any data. Session calls this on every rank.
-
-        Args:
-            ordinal_done: The number of the last consumed global batch, or 0 to start at the beginning.
-            quarantined: The ids of batches to skip.
-            ended: For a stream, the completed epochs from `facts()`.
-
-        Raises:
-            UsageError: If the Loader is being iterated.
-
-        """
-        self._refuse_while_reading()
-        self._ordinal_done = ordinal_done
-        self._quarantined = frozenset(quarantined)
-        self._ended = [list(epoch) for epoch in ended]
-
-    def _refuse_while_reading(self) -> None:
-        if self._is_iterating:
-            raise UsageError("the Loader is being iterated; call attach() and seek() before iteration starts")
-
     @property
     def order(self) -> str:
         """A description of the sample order. Checkpoints store and compare it, so its wording must not change."""
         ordering = "shuffled" if self.shuffle else "as it lies"
         if self._sampler is not None:
             ordering = type(self._sampler).__qualname__
-        seed_suffix = f", seed {self._own_seed}" if self._own_seed is not None else ""
+        seed_suffix = f", seed {self._seed_argument}" if self._seed_argument is not None else ""
         return f"{self._kind}, {ordering}, {'whole batches' if self.drop_last else 'short batches too'}{seed_suffix}"
 
     @property
     def epochs_ended(self) -> int:
         """The number of completed epochs of a stream."""
-        return len(self._ended)
+        return len(self._ended_epochs)
 
     def remarks(self) -> list[str]:
         """Return warnings about the cost of the sampler."""
@@ -270,183 +461,4 @@ class Loader:
 
     def facts(self) -> DataFacts:
         """Return the parameters that determine the batches."""
-        return replace(self._batch_index().facts, ended=self._ended, skip=sorted(self._quarantined))
-
-    def _batch_index(self) -> BatchIndex:
-        """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
-        if self._cached_index is None:
-            epochs: Epochs | None = None
-            if self._kind == "sampler":
-                epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
-                self._drawn = epochs if isinstance(epochs, samplers.MaterializedOrder) else None
-            elif self._kind == "samples" and self.shuffle and len(self.dataset):
-                epochs = CachedShuffle(len(self.dataset), self.seed)
-
-            if epochs is not None:
-                samples = epochs.size
-            elif self._kind == "stream":
-                samples = 0
-            else:
-                samples = len(self.dataset)
-            shards = self.dataset.lengths if self._kind == "shards" else []
-            facts = DataFacts(
-                kind=self._kind,
-                fingerprint=self.fingerprint(),
-                seed=self.seed,
-                global_batch=self.global_batch,
-                drop_last=self.drop_last,
-                shuffle=self.shuffle,
-                samples=samples,
-                shards=shards,
-            )
-            self._cached_index = BatchIndex(facts, epochs)
-        return self._cached_index
-
-    @property
-    def done(self) -> int:
-        """The number of the last global batch that was yielded."""
-        return self._ordinal_done
-
-    def cursor(self, done: int | None = None) -> DataCursor:
-        """Return the position to checkpoint: after batch `done`, or by default the current one."""
-        done = self._ordinal_done if done is None else done
-        next_span = self._current_index().span(done + 1)
-        return {
-            "ordinal": done,
-            "epoch": next_span.epoch,
-            "offset": next_span.start,
-            "seed": self.seed,
-            "data": self.facts().to_dict(),
-        }
-
-    def indices(self, ordinal: int) -> list[int]:
-        """Return the sample indices of global batch `ordinal` (from 1).
-
-        For a stream, they are positions in the epoch.
-        """
-        return self._current_index().indices(ordinal)
-
-    def batch_id(self, ordinal: int) -> BatchId:
-        """Return the id of global batch `ordinal` (from 1), which is the same at any world size."""
-        return self._current_index().name(ordinal)
-
-    def _current_index(self) -> BatchIndex:
-        """Return the batch index, updated with a stream's known epoch lengths."""
-        return BatchIndex(self.facts()) if self._kind == "stream" else self._batch_index()
-
-    def plan(self, after: int) -> BatchPlan | None:
-        """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
-        if self._place is None:
-            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
-
-        batches = self._batch_index()
-        skipped = []
-        while True:
-            after += 1
-            span = batches.span(after)
-            if self._epochs is not None and span.epoch >= self._epochs:
-                return None
-            indices = self._planned.get(after) or batches.indices_in(span)
-            if self._sampler is not None:
-                self._planned[after] = indices
-            batch_id = batches.named(span.epoch, after, indices)
-            if not (self._quarantined and batch_id.is_in(self._quarantined)):
-                break
-            skipped.append(batch_id)
-
-        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch.
-        share = cut(len(indices), *self._place, self.micro_batch)
-        # A sampler may repeat an index within an epoch, so its samples are seeded by position.
-        draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
-        keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
-        # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return BatchPlan(batch_id, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
-
-    def upcoming(self) -> BatchId | None:
-        """Return the id of the next batch without reading it, or None if the data is exhausted.
-
-        The id is wrong if a stream's epoch ends with an incomplete batch. The yielded Share has the correct one.
-        """
-        if self._kind == "stream":
-            return self._upcoming_of_stream()
-        plan = self.plan(self._ordinal_done) if self._plans is None else self._plans.upcoming()
-        return plan.batch_id if plan is not None else None
-
-    def _upcoming_of_stream(self) -> BatchId | None:
-        if self._epochs is not None and len(self._ended) >= self._epochs:
-            return None
-        ordinal = self._ordinal_done + 1
-        while (batch_id := self.batch_id(ordinal)).is_in(self._quarantined):
-            ordinal += 1
-        return batch_id
-
-    def __iter__(self) -> Iterator[Share]:
-        """Yield this rank's Share of each global batch, across epochs. Scripts use `Session.steps` instead.
-
-        Raises:
-            UsageError: If the Loader is not attached to a rank or is already being iterated.
-
-        """
-        if self._is_iterating:
-            raise UsageError("the Loader is already being iterated")
-        if self._place is None:
-            raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
-
-        self._is_iterating = True
-        # A separate generator keeps DataLoader from consuming the script's random numbers.
-        generator = self._options.pop("generator", None) or torch.Generator().manual_seed(self.seed & 0x7FFFFFFF)
-        # Our datasets collate each micro-batch themselves, so DataLoader must pass their items on as they are.
-        options = {"generator": generator, "collate_fn": as_is, **self._options}
-        try:
-            yield from self._streamed(self._place, options) if self._kind == "stream" else self._mapped(options)
-        finally:
-            self._is_iterating = False
-            self._plans = None
-
-    def _mapped(self, options: dict[str, Any]) -> Iterator[Share]:
-        self._plans = plans = Plans(self.plan, self._ordinal_done)
-        dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
-        batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
-        for micro_batches in batches:
-            plan = plans.arrived()
-            self._ordinal_done = plan.batch_id.ordinal
-            if self._sampler is not None:
-                self._planned = {
-                    ordinal: indices for ordinal, indices in self._planned.items() if ordinal > self._ordinal_done
-                }
-                self.digest = crc32(str(plan.batch_id).encode(), self.digest)
-            share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
-            yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
-
-    def _streamed(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
-        config = StreamConfig(
-            seed=self.seed,
-            global_batch=self.global_batch,
-            micro_batch=self.micro_batch,
-            drop_last=self.drop_last,
-            place=place,
-            max_epochs=self._epochs,
-            quarantined=self._quarantined,
-            name=self._batch_index().named,
-            collate=self._collate,
-        )
-        stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)
-        for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
-            self.digest = crc32(b"%d" % digest, self.digest)
-            self._ordinal_done = batch_id.ordinal
-            self._ended = ended
-            yield self._share(batch_id, micro, weights, samples, skipped)
-
-    def _share(
-        self, batch_id: BatchId, micro_batches: list[Any], weights: list[float], samples: int, skipped: list[BatchId]
-    ) -> Share:
-        data = micro_batches[0] if self.micro_batch is None else micro_batches
-        return Share(
-            batch_id,
-            data,
-            parts=micro_batches,
-            part_weights=weights,
-            samples=samples,
-            weight=sum(weights),
-            skipped=skipped,
-        )
+        return replace(self._batch_index().facts, ended=self._ended_epochs, skip=sorted(self._quarantined))

@@ -9,9 +9,8 @@ frameworks' loaders. A *quarantined* position is a batch that zrun skips, becaus
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from itertools import count, islice, tee
 from typing import Any, Final
 
@@ -20,7 +19,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.state.data.generators import find_seeders
-from zrun.state.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, init_worker, seed_sample
+from zrun.state.data.sampler_swap import sampling_with
+from zrun.state.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, seed_sample
 from zrun.watch.objects.digests import sampled_digest
 
 END: Final = object()
@@ -86,16 +86,42 @@ def sampler_attribute(loader: Any) -> str:
     return "sampler" if loader.batch_sampler is None else "batch_sampler"
 
 
+class _LookAhead:
+    """Knows which batch the script gets next, however far the loader has prefetched.
+
+    It splits one sequence of (position, indices) into two copies. The loader takes one at its own pace, and the other
+    advances with the script's reads.
+    """
+
+    def __init__(self) -> None:
+        self.upcoming: tuple[int, Any] | None = None
+        """The position and indices of the script's next batch. None before `split` and at the end."""
+        self.current_indices: Any = None
+        self.lock = threading.RLock()
+        """Guards both copies. `tee` is not thread-safe, and a wrapper may read in a thread."""
+        self._later: Iterator[tuple[int, Any]] = iter(())
+
+    def split(self, sequence: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+        """Return the loader's copy."""
+        for_loader, self._later = tee(sequence)
+        self.upcoming = next(self._later, None)
+        return for_loader
+
+    def begin_read(self) -> None:
+        if self.upcoming is None:
+            self.current_indices = None
+        else:
+            _, self.current_indices = self.upcoming
+
+    def end_read(self) -> None:
+        with self.lock:
+            self.upcoming = next(self._later, None)
+
+
 class IndexedPass:
     """One pass over a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
 
-    The first `read` starts the loader with the generator `_feed_indices` in the place of its sampler. The loader takes
-    indices from there as far ahead as it prefetches. `_unread` is a copy of that sequence which advances only with the
-    script's reads. With batches A, B and C:
-
-        in the first read       the loader starts `_feed_indices`, which creates `_unread` and sets `_next` to A
-        after the first read    `current` is A, `_next` is B, and `_unread` has C
-        after the second read   `current` is B, `_next` is C, and `_unread` is empty
+    The first `read` starts the loader with the generator `_feed_indices` in the place of its sampler.
 
     A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
     Such a wrapper may augment the batches too, so a batch is seeded twice:
@@ -110,78 +136,61 @@ class IndexedPass:
         self._plan = plan
         self._sampler = getattr(self._base, sampler_attribute(self._base))
         self._batches: Iterator[Any] | None = None
-        self._unread: Iterator[tuple[int, Any]] = iter(())
-        self._next: tuple[int, Any] | None = None
-        """(position, indices) of the batch that the script gets next. None before the first read and at the end."""
+        self._look_ahead = _LookAhead()
         self._wrapper_name = type(loader).__name__ if len(layers(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._undelivered: deque[int] = deque()
         """The positions that the wrapper has yet to receive."""
         self._is_feeding = False
         """The loader has begun to take its indices from `_feed_indices`."""
-        self.current: Any = None
-        """The indices of the batch that was read last, or that could not be read."""
         self._thread = threading.get_ident()
-        self._order_lock = threading.RLock()
-        """Guards the two copies of the sequence. `tee` is not thread-safe, and a wrapper may read in a thread."""
+
+    @property
+    def current(self) -> Any:
+        """The indices of the batch that was read last, or that could not be read."""
+        return self._look_ahead.current_indices
 
     def read(self) -> Any:
         """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
-        self.current = None if self._next is None else self._next[1]
-        with self._seeding_wrapper():
+        self._look_ahead.begin_read()
+        delivery_hook = None
+        if self._wrapper_name:
+            delivery_hook = require("session-loader")
+            delivery_hook.around("_BaseDataLoaderIter.__next__", self._deliver)
+        try:
             if self._batches is None:
-                with _sampling_with(self._base, lambda: self._feed_indices(iter(self._sampler))):
+                attribute = sampler_attribute(self._base)
+                with sampling_with(self._base, attribute, lambda: self._feed_indices(iter(self._sampler))):
                     self._batches = iter(self._loader)
                     batch = next(self._batches, END)  # Accelerate starts iterating only now
             else:
                 batch = next(self._batches, END)
+        finally:
+            if delivery_hook is not None:
+                delivery_hook.remove()
 
         if self._wrapper_name and not self._is_feeding:
             raise UsageError(f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
-        if batch is END and self._next is not None:
+        if batch is END and self._look_ahead.upcoming is not None:
             if self._wrapper_name:
                 raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
             raise RuntimeError("the dataset or collate_fn raised StopIteration")
 
-        with self._order_lock:
-            self._next = next(self._unread, None)
+        self._look_ahead.end_read()
         return batch
 
     def has_next(self) -> bool:
-        if self._next is None and self._batches is not None:
+        """Return whether a batch is left. If not, exhaust the loader, and raise UsageError if a wrapper has more."""
+        if self._look_ahead.upcoming is None and self._batches is not None:
             extra = next(self._batches, END)  # the loader stops its workers and counts the epoch
             if extra is not END and self._wrapper_name:
                 raise UsageError(f"{self._wrapper_name} yields more batches than its DataLoader", _UNWRAP)
-        return self._next is not None
-
-    @contextmanager
-    def _seeding_wrapper(self) -> Iterator[None]:
-        """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
-        if not self._wrapper_name:
-            yield
-            return
-        patches = require("session-loader")
-        patches.around("_BaseDataLoaderIter.__next__", self._deliver)
-        try:
-            yield
-        finally:
-            patches.remove()
-
-    def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        batch = original(batches)
-        if self._may_seed() and batches._dataset is self._base.dataset and self._undelivered:  # noqa: SLF001
-            # The negative position gives a seed that differs from those of the dataset's reads.
-            seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))
-        return batch
-
-    def _may_seed(self) -> bool:
-        """Whether this is the training thread. Another would change the script's generators in the middle of a step."""
-        return threading.get_ident() == self._thread
+        return self._look_ahead.upcoming is not None
 
     def state_dict(self) -> dict[str, Any]:
-        if self._next is None:
+        if self._look_ahead.upcoming is None:
             return {"next": None}
-        position, indices = self._next
+        position, indices = self._look_ahead.upcoming
         return {"next": [position, sampled_digest(indices)]}
 
     def close(self) -> None:
@@ -189,28 +198,40 @@ class IndexedPass:
 
     def _feed_indices(self, order: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch to the loader, and seed whichever process will read them."""
-        requests, self._unread = tee(self._remaining(order))
-        self._next = next(self._unread, None)
+        requests = self._look_ahead.split(self._remaining(order))
         seeders = find_seeders(self._base.dataset, self._base.collate_fn)
         self._is_feeding = True
         self._undelivered.clear()
-        self.current = None if self._next is None else self._next[1]
+        self._look_ahead.begin_read()  # the first read is under way, and only now are its indices known
 
         while True:
-            with self._order_lock:
-                position, indices = next(requests, (-1, None))
-            if position < 0:
+            with self._look_ahead.lock:
+                request = next(requests, None)
+            if request is None:
                 return
 
-            if self._wrapper_name and self._may_seed():
+            position, indices = request
+            if self._wrapper_name and self._is_training_thread():
                 self._undelivered.append(position)
             if self._base.num_workers:
                 # `own` also seeds the generators that belong to the worker's dataset and collate_fn.
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
                 continue
-            if self._may_seed():
+            if self._is_training_thread():
                 seed_sample(self._plan.seed(position), seeders)
             yield indices
+
+    def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
+        batch = original(batches)
+        if self._is_training_thread() and batches._dataset is self._base.dataset and self._undelivered:  # noqa: SLF001
+            # The negative position gives a seed that differs from those of the dataset's reads.
+            seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))
+        return batch
+
+    def _is_training_thread(self) -> bool:
+        """Only that thread may seed. Another would change the script's generators in the middle of a step."""
+        return threading.get_ident() == self._thread
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
         """Yield the position and the indices of each batch that is not skipped.
@@ -229,7 +250,7 @@ class IndexedPass:
         generators = PrivateRng(plan.order_seeds)
         for position in count():
             if not drawn:
-                with generators.use() if self._may_seed() else nullcontext():
+                with generators.use() if self._is_training_thread() else nullcontext():
                     drawn.extend(islice(order, _CHUNK))
                 if not drawn:
                     return
@@ -241,50 +262,6 @@ class IndexedPass:
 
 def start_workers(loader: Any) -> None:
     """Start persistent workers without reading anything."""
-    with _sampling_with(unwrap(loader), lambda: iter(())):
-        iter(unwrap(loader))
-
-
-class _SamplerProxy:
-    """Behaves like `sampler`, but takes its indices from `iterate`."""
-
-    def __init__(self, sampler: Any, iterate: Callable[[], Iterator[Any]]) -> None:
-        self._wrapped = sampler
-        self._iterate = iterate
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
-
-    def __len__(self) -> int:
-        return len(self._wrapped)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._wrapped, name)
-
-
-@contextmanager
-def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterator[None]:
-    """Replace the indices of an iteration that starts in this block. A later evaluation is unaffected."""
-    patches = require("session-loader")
-    name = sampler_attribute(loader)
-    sampler = getattr(loader, name)
-    proxy = _SamplerProxy(sampler, iterate)
-
-    def give_persistent_workers(indices: Any) -> None:
-        """Set the sampler of the persistent workers' iterator, which outlives the block and may be created in it."""
-        if getattr(loader, "_iterator", None) is not None:
-            patches.replace("_BaseDataLoaderIter._index_sampler", lambda _: indices, on=loader._iterator)  # noqa: SLF001
-
-    with ExitStack() as undo:
-        # The callbacks run in reverse. After the patches are removed, an iterator that was created in the block still
-        # has the proxy, so it is given the real sampler.
-        undo.callback(give_persistent_workers, sampler)
-        undo.callback(patches.remove)
-        patches.replace(f"DataLoader.{name}", lambda _: proxy, on=loader)
-        patches.replace(
-            "DataLoader.worker_init_fn",
-            lambda script_init: partial(init_worker, script_init, loader.collate_fn),
-            on=loader,
-        )
-        give_persistent_workers(proxy)
-        yield
+    base = unwrap(loader)
+    with sampling_with(base, sampler_attribute(base), lambda: iter(())):
+        iter(base)

@@ -33,29 +33,29 @@ class Plans:
     def __init__(self, plan: Callable[[int], BatchPlan | None], ordinal_done: int) -> None:
         """`plan` returns the next batch after an ordinal, or None if the data is exhausted."""
         self._plan = plan
-        self._last = ordinal_done
-        self._flight: deque[BatchPlan] = deque()
-        self._made: BatchPlan | None = None
+        self._last_ordinal = ordinal_done
+        self._in_flight: deque[BatchPlan] = deque()
+        self._unrequested: BatchPlan | None = None
         """The next plan, if it was made before DataLoader has asked for it."""
 
-    def _make(self) -> BatchPlan | None:
-        if self._made is None:
-            self._made = self._plan(self._last)
-            if self._made is not None:
-                self._last = self._made.batch_id.ordinal
-        return self._made
+    def _next_plan(self) -> BatchPlan | None:
+        if self._unrequested is None:
+            self._unrequested = self._plan(self._last_ordinal)
+            if self._unrequested is not None:
+                self._last_ordinal = self._unrequested.batch_id.ordinal
+        return self._unrequested
 
     def __iter__(self) -> Iterator[list[list[Key]]]:
-        while (plan := self._make()) is not None:
-            self._made = None
-            self._flight.append(plan)
+        while (plan := self._next_plan()) is not None:
+            self._unrequested = None
+            self._in_flight.append(plan)
             yield plan.keys
 
     def upcoming(self) -> BatchPlan | None:
-        return self._flight[0] if self._flight else self._make()
+        return self._in_flight[0] if self._in_flight else self._next_plan()
 
     def arrived(self) -> BatchPlan:
-        return self._flight.popleft()
+        return self._in_flight.popleft()
 
 
 def compute_samples(order: Order, start: int, count: int) -> list[int]:

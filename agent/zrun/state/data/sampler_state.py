@@ -7,7 +7,7 @@ its plain data that changes whenever the data does.
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum, auto
@@ -88,25 +88,30 @@ class SamplerState:
 
         attributes = self._attributes()
         # A signature is None if the attribute is not plain data. Such an attribute is neither copied nor saved.
-        self._initial = {name: signature_of(value) for name, value in attributes.items()}
+        self._signatures = {name: signature_of(value) for name, value in attributes.items()}
         if baseline is Baseline.FIRST_SEEN:
             with suppress(TypeError):  # it has no hash, or no weak references
-                self._initial = _first_seen.setdefault(sampler, self._initial)
+                self._signatures = _first_seen.setdefault(sampler, self._signatures)
         copied = attributes if baseline is Baseline.COPIED else {}
-        self._copies = {name: deepcopy(value) for name, value in copied.items() if self._initial[name] is not None}
+        self._copies = {name: deepcopy(value) for name, value in copied.items() if self._signatures[name] is not None}
 
+        inner = self._find_inner(attributes, attributes_only=attributes_only)
+        self._inner = {
+            name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only, baseline=baseline)
+            for name, value in inner.items()
+        }
+
+    def _find_inner(self, attributes: dict[str, Any], *, attributes_only: bool) -> dict[str, Any]:
+        """Return the samplers inside this one. With `attributes_only`, their wrappers and streams count too."""
         inner = {
             name: value
             for name, value in attributes.items()
             if isinstance(value, Sampler) or (attributes_only and _leads_to_sampler(name, value))
         }
         if attributes_only:
-            streams = inner_streams(sampler).items()
+            streams = inner_streams(self._sampler).items()
             inner |= {path: stream for path, stream in streams if all(stream is not known for known in self._excluded)}
-        self._inner = {
-            name: SamplerState(value, dataset, self._excluded, attributes_only=attributes_only, baseline=baseline)
-            for name, value in inner.items()
-        }
+        return inner
 
     def _attributes(self) -> dict[str, Any]:
         attributes = {} if self._uses_state_dict else attributes_of(self._sampler)
@@ -128,16 +133,23 @@ class SamplerState:
         changed = {
             name: value
             for name, value in self._attributes().items()
-            if signature_of(value) not in (None, self._initial.get(name))
+            if signature_of(value) not in (None, self._signatures.get(name))
         }
         if undoing:
-            # An attribute returns to its copy, or else to the class's default, such as `epoch = 0`.
-            # `self` stands for a missing default: it is not plain data, so the filter drops it.
-            defaults = {name: getattr(type(self._sampler), name, self) for name in changed}
-            before = {name: value for name, value in defaults.items() if is_plain_data(value)} | self._copies
-            changed = {name: before[name] for name in changed if name in before}
+            changed = self._initial_values(changed)
         inner = {name: sampler.state_dict(undoing=undoing) for name, sampler in self._inner.items()}
         return {"changed": changed, "inner": inner}
+
+    def _initial_values(self, names: Iterable[str]) -> dict[str, Any]:
+        """Return each attribute's copy, or else the class's default, such as `epoch = 0`, if there is one."""
+        sampler_class = type(self._sampler)
+        values = {}
+        for name in names:
+            if name in self._copies:
+                values[name] = self._copies[name]
+            elif hasattr(sampler_class, name) and is_plain_data(default := getattr(sampler_class, name)):
+                values[name] = default
+        return values
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "own" in state and self._uses_state_dict:

@@ -90,7 +90,7 @@ class DistributedStream(IterableDataset[StreamShare]):
                 stream = None  # reopen after the batch, so that its samples are not read
                 continue
 
-            stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, warm=not skipped)
+            stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, previous_is_readable=not skipped)
             samples = stream.take(config.global_batch)
             if not samples or (config.drop_last and len(samples) < config.global_batch):
                 if not batches_in_epoch:
@@ -101,7 +101,7 @@ class DistributedStream(IterableDataset[StreamShare]):
                 continue
 
             ordinal += 1
-            if stream.over():
+            if stream.peek_finds_end():
                 ended = [*ended, [batches_in_epoch + 1, start + len(samples)]]
                 stream = None
             yield batch_id, skipped, samples, ended
@@ -127,47 +127,47 @@ class DistributedStream(IterableDataset[StreamShare]):
 class _Lookahead:
     """Reads an epoch from `position`, one sample ahead, to detect the end early.
 
-    An error during read-ahead is deferred, so that it is attributed to the batch of that sample. With `warm`, the
-    preceding sample is known to be readable and is read first. Otherwise a stream that seeks by reading would consume
-    the random numbers meant for its first sample.
+    An error during read-ahead is deferred, so that it is attributed to the batch of that sample. If possible, the
+    preceding sample is read first and dropped. Otherwise a stream that seeks by reading would consume the random
+    numbers meant for its first sample.
     """
 
-    def __init__(self, dataset: Any, seed: int, epoch: int, position: int, *, warm: bool) -> None:
+    def __init__(self, dataset: Any, seed: int, epoch: int, position: int, *, previous_is_readable: bool) -> None:
         self._seed = seed
         self._epoch = epoch
-        self._position = position - (warm and position > 0)
+        starts_early = previous_is_readable and position > 0
+        self._position = position - 1 if starts_early else position
         self._buffer: list[Any] = []
-        self._over = False
+        self._has_ended = False
         self._error: Exception | None = None
         with _hide_worker_info():
             self._samples = iter(dataset.stream(epoch, self._position))
-        # A warm start has opened the stream one sample early. `over` reads that sample, which is then dropped.
-        if self._position < position and not self.over() and self._error is None:
+        if starts_early and not self.peek_finds_end() and self._error is None:
             self._buffer.clear()
 
     def take(self, count: int) -> list[Any]:
         """Up to `count` samples; fewer at the end."""
         samples: list[Any] = []
-        while len(samples) < count and not self.over():
+        while len(samples) < count and not self.peek_finds_end():
             if self._error is not None:
                 raise self._error
             samples.append(self._buffer.pop())
         return samples
 
-    def over(self) -> bool:
+    def peek_finds_end(self) -> bool:
         """Return whether the epoch has ended. To find out, it reads the next sample into the buffer."""
-        if self._buffer or self._error is not None or self._over:
-            return self._over
+        if self._buffer or self._error is not None or self._has_ended:
+            return self._has_ended
         seed_sample(sample_seed(self._seed, self._epoch, self._position))
         try:
             with _hide_worker_info():
                 self._buffer.append(next(self._samples))
             self._position += 1
         except StopIteration:
-            self._over = True
+            self._has_ended = True
         except Exception as error:  # raised when this sample is requested
             self._error = error
-        return self._over
+        return self._has_ended
 
 
 @contextmanager

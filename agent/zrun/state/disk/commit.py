@@ -77,7 +77,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
 
     An existing checkpoint of the same step is replaced so that one of the two always survives a crash.
 
-       the final name is free          rename the new folder
+        the final name is free          rename the new folder
         it is taken                     swap the two folders atomically, and discard the old one
         the file system cannot swap     move the old one to `replaced`, rename the new one, and discard the old one
     """
