@@ -202,7 +202,8 @@ class ExtraSaves:
                 self._enter(record._replace(files=files, stamp=_stamp_of(Path(name))))
 
     def _newest_at(self, name: str) -> _Record:
-        return next(record for record in reversed(self._records) if record.path == name)
+        newest: _Record = next(record for record in reversed(self._records) if record.path == name)
+        return newest
 
     def _enter(self, record: _Record) -> None:
         self._records.append(record)
