@@ -19,7 +19,7 @@ to the top of the step loop's next pass (script/tracer.py). That is the Training
     the models, optimizers and global generators    a TrainState                          saving/components.py
     all that the script's variables reach           a graph of plain values and bytes     variables/survey.py
     the passes over DataLoaders that are under way  their EpochReaders                    script/passes.py
-    the current pass of each loop                   the values of its targets             saving/loop_state.py
+    the current pass of each loop                   the values of its targets             saving/marks.py
 
 Variables that are assigned before they are read again are left out (script/liveness.py). A data set in memory is not
 saved, but gets a digest (variables/bulk.py).
@@ -28,7 +28,7 @@ saved, but gets a digest (variables/bulk.py).
 as its first statement (resuming/rewriting.py). The set-up runs as usual, and `enumerate`, tqdm and the like advance by
 themselves (resuming/reentry.py). The variables are put back before and after the *prologue*, which is the code between
 an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring.py). The prologue may change
-no file (resuming/files.py), and the loop may read none that is newer than the state (resuming/changed_files.py).
+no file (resuming/files.py), and the loop may read none that is newer than the state (resuming/files_ahead.py).
 
 **Checking.** A resume is *refused* unless it passes two checks:
 

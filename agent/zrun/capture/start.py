@@ -91,7 +91,7 @@ class Loops:
             # If zrun resumes the loop, the script is not given its own checkpoint as well.
             tracker.handover.is_withheld = start.plan is not None
             if start.plan is not None:
-                files.protect(start.plan.training, entry["attempt"])
+                files.prepare_resume(start.plan.training, entry["attempt"])
         when_imported("torch", partial(self._install, tracker, logs, files, start))
 
     def _agreed_entry(self, tracker: Tracker) -> Entry | None:

@@ -9,7 +9,7 @@ later attempts.
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.capture.refusal import RefusalError
 from zrun.formats.step_records import Part
@@ -40,6 +40,36 @@ def has_own_checkpoint(tracker: Tracker) -> bool:
         return tracker.resumption.has_resumed() or (tracker.handover.describe_restart() is not None and not is_given_up)
 
 
+class Choice(NamedTuple):
+    objection: str | None = None
+    """Why zrun's state is not to be used, or None if it is."""
+    needs_restart: bool = False
+    """The script must start again, to be given its own checkpoint."""
+
+
+def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> Choice:
+    """Decide whether to use zrun's `state`. If it gives way to a newer checkpoint, tell the next attempt."""
+    with tracker.paused():
+        checkpoint = tracker.handover.newest
+        has_loaded = tracker.resumption.has_resumed()
+    needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
+
+    if state is None:
+        return Choice("none was left", needs_restart)
+    if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
+        return Choice()
+
+    # zrun's state wins, unless the script's checkpoint is so much newer that catching up would take too long.
+    repeated_steps = checkpoint.step - state["step"]
+    if repeated_steps <= FEW_STEPS or repeated_steps * state["position"]["step_s"] <= WORTH_REPEATING_S:
+        return Choice()
+
+    if needs_restart:
+        with tracker.paused():
+            tracker.ledger.append(STATE_GAVE_WAY)
+    return Choice(f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart)
+
+
 def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> FoundRisk:
     """Return the risk of continuing a resume in which these parts differ, on any rank.
 
@@ -53,29 +83,3 @@ def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> F
         raise RefusalError(reasons[cause])
     risk, hint = _TOLERATED[cause]
     return FoundRisk(risk, f"after the resume, {reasons[cause]}", hint)
-
-
-def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> tuple[str | None, bool]:
-    """Return the reason not to use zrun's `state`, and whether the script must restart to get its own checkpoint.
-
-    The result is `(None, False)` if the state is to be used.
-    """
-    with tracker.paused():
-        checkpoint = tracker.handover.newest
-        has_loaded = tracker.resumption.has_resumed()
-    needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
-
-    if state is None:
-        return "none was left", needs_restart
-    if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
-        return None, False
-
-    # zrun's state wins, unless the script's checkpoint is so much newer that catching up would take too long.
-    repeated_steps = checkpoint.step - state["step"]
-    if repeated_steps <= FEW_STEPS or repeated_steps * state["position"]["step_s"] <= WORTH_REPEATING_S:
-        return None, False
-
-    if needs_restart:
-        with tracker.paused():
-            tracker.ledger.append(STATE_GAVE_WAY)
-    return f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart

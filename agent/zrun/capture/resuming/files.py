@@ -4,7 +4,6 @@ The prologue is the start of an epoch: the code between the top of an outer loop
 """
 
 import os
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -12,44 +11,10 @@ from typing import Any, NoReturn
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.saving.logs import open_files, path_of
-from zrun.capture.script.nest import Nest
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
-
-
-class PrologueWatch:
-    """Finds out while the job is healthy that PrologueFiles would refuse a resume.
-
-    That is only a warning, because the prologue of another epoch may write nothing.
-    """
-
-    def __init__(self, tracker: Tracker, nest: Nest) -> None:
-        self._tracker = tracker
-        self._nest = nest
-        self._written: Path | None = None
-        tracker.listeners.append(self._on_event)
-
-    def _on_event(self, event: FileEvent) -> None:
-        for path, _ in event.changes():
-            if is_the_scripts(str(path)) and self._nest.is_in_prologue(sys._getframe()):  # noqa: SLF001 - documented
-                self._written = path
-
-    def report(self) -> None:
-        """Warn if the prologue has written a file. Call it after a step, when a temporary file is gone."""
-        path = self._written
-        self._written = None
-        if path is not None and path.exists():
-            self.end()
-            finding = f"the start of an epoch has written {path}"
-            self._tracker.rank.warn(
-                f"{finding}, so zrun would refuse a resume in this epoch; write it at the epoch's end"
-            )
-
-    def end(self) -> None:
-        if self._on_event in self._tracker.listeners:
-            self._tracker.listeners.remove(self._on_event)
 
 
 class PrologueFiles:

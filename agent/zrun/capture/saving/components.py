@@ -1,16 +1,11 @@
-"""Finds the script's models and optimizers, and joins them to a TrainState, which saves them.
+"""Joins the script's models and optimizers to a TrainState, which saves them.
 
 A TrainState knows about devices, shards and DDP's buckets. All other objects are saved in the *graph* of the script's
 variables. The models and optimizers are chosen once, when the saving begins. A module that appears later, such as an
 average, is an ordinary object of the graph.
-
-A restart must find them before it has read the graph, so each has a *route*: the name of a function or module (a
-*scope*), and then attribute names and positions. `["main", "trainer", "nets", 0]` leads to `trainer.nets[0]` in
-`main()`. Routes avoid the *late* variables, which the training loops assign, because a restart may not have those yet.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -18,109 +13,15 @@ from torch import nn
 from torch.optim import Optimizer
 
 from zrun.capture.refusal import RefusalError
-from zrun.capture.saving.plan import Route
-from zrun.capture.script.frames import Scope
-from zrun.capture.script.own_code import OwnCode
-from zrun.capture.variables import atoms, bulk
-from zrun.capture.variables.atoms import MISSING
-from zrun.capture.variables.views import UnseenError, Viewer
 from zrun.restart.models.checksums import pack_checksums
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.components import rng
 from zrun.state.components.optimizer import tensors_in
 from zrun.state.components.train_state import TrainState
-from zrun.state.data.walker import CONTAINERS, Found, Walker
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import inner_tensors, local_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.parallelism import strategy_of
-
-
-class _ComponentSearch(Walker):
-    """Finds modules and optimizers. The Walker calls the overrides `items` and `members` to learn what to enter."""
-
-    def __init__(self, own: OwnCode) -> None:
-        super().__init__()
-        self._viewer = Viewer(own, {})
-
-    def routes(self, scopes: list[Scope], *, late: bool) -> Iterator[tuple[Route, Any]]:
-        """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
-        for scope in scopes:
-            names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
-            for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
-                # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
-                if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
-                    # For `trainer.nets[0]`, `root` is the entry of `trainer`, and `rest` has the keys "nets" and "0".
-                    root, *rest = [entry, *entry.holders()][::-1]
-                    yield [scope.name, names[root.path], *(_step_of(link.key) for link in rest)], entry.value
-
-    def items(self, _entry: Found) -> None:
-        # Give the Walker no items, because `members` lists them too, under their positions.
-        return None
-
-    def members(self, entry: Found) -> Mapping[str, Any] | None:
-        value = entry.value
-        is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
-        if is_data or atoms.encode(value) is not MISSING:
-            return None
-        with suppress(UnseenError):  # the survey reports it
-            view = self._viewer.view(value)
-            return view.members | {str(position): item for position, item in enumerate(view.items)}
-        return None
-
-
-def _step_of(key: str) -> str | int:
-    """Return one step of a route: an item's position, or an attribute's name."""
-    return int(key) if key.isdigit() else key
-
-
-def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
-    """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
-    search = _ComponentSearch(own)
-    early = list(search.routes(scopes, late=False))
-    candidates = early + list(search.routes(scopes, late=True))
-    optimizers = [
-        (route, candidate)
-        for route, candidate in candidates
-        if isinstance(candidate, Optimizer) and "param_groups" in vars(candidate)
-    ]
-    wrapped_optimizer_ids = {
-        id(inner)
-        for _, optimizer in optimizers
-        for inner in with_nested({"": optimizer}).values()
-        if inner is not optimizer
-    }
-    trained_ids = {id(parameter) for _, optimizer in optimizers for parameter in tensors_in(optimizer.param_groups)}
-
-    # A module that only the loops' variables reach may be replaced, so it is left to the graph unless it is trained.
-    early_ids = {id(candidate) for _, candidate in early}
-    modules = [
-        (route, module)
-        for route, module in candidates
-        if isinstance(module, nn.Module)
-        and any(id(module) in early_ids or id(part) in trained_ids for part in module.parameters())
-    ]
-    submodule_ids = {id(child) for _, module in modules for child in module.children()}
-    models = [route for route, module in modules if id(module) not in submodule_ids]
-    return models, [route for route, optimizer in optimizers if id(optimizer) not in wrapped_optimizer_ids]
-
-
-def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
-    """Return the value at the end of a route, or MISSING."""
-    viewer = Viewer(own, {})
-    value = next((scope for scope in scopes if scope.name == route[0]), MISSING)
-    for step in route[1:]:
-        if value is MISSING or atoms.encode(value) is not MISSING:
-            return MISSING
-        view = viewer.view(value)
-        if type(step) is int:
-            value = dict(enumerate(view.items)).get(step, MISSING)
-        else:
-            value = view.members.get(str(step), MISSING)
-    return value
-
-
-# Saving what was found
 
 
 class Loaded(NamedTuple):

@@ -24,19 +24,15 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.saving import surroundings
 from zrun.capture.saving.components import names_by_id
 from zrun.capture.saving.logs import Logs
+from zrun.capture.saving.marks import Mark, mark_of
 from zrun.capture.script import passes, syntax
 from zrun.capture.script.frames import Scope
-from zrun.capture.script.nest import Level, Nest
+from zrun.capture.script.nest import Nest
 from zrun.capture.script.passes import LoopPass, Passes
 from zrun.capture.script.tracer import Feeders
-from zrun.capture.variables import atoms
 from zrun.capture.variables.graph import CONTENT
 from zrun.capture.variables.libraries import LibraryGlobals
 from zrun.capture.variables.survey import MODEL, GraphSurvey, History, Watched
-from zrun.watch.objects import digests
-
-Mark = list[Any]
-"""What tells one pass of a `for` loop from the others: the integers among its targets, and a digest of all of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,23 +56,6 @@ class Facts:
     """A digest of each of the script's files."""
     read_checkpoint: bool
     """The set-up has loaded one of the script's own checkpoints."""
-
-
-def mark_of(level: Level, frame: FrameType) -> Mark:
-    values = level.targets(frame)
-    return [[value for value in values if type(value) is int], digest_of_item(values)]
-
-
-def digest_of_item(item: Any) -> int:
-    total = 0
-    for leaf in digests.leaves(item):
-        if (atom := atoms.encode(leaf)) is not atoms.MISSING:
-            total = digests.sampled_digest(repr(atom), total)
-        elif digests.is_dense(leaf) and leaf.numel():
-            total = digests.sampled_digest(digests.sample_of(leaf).cpu(), total)
-        else:
-            total = digests.sampled_digest(leaf, total)
-    return total
 
 
 def scope_of_loaders(feeding: Sequence[LoopPass]) -> list[Scope]:

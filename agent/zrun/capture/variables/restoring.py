@@ -55,15 +55,14 @@ class RestorerHost(Protocol):
     changed: set[str]
     """The paths of the values that training had changed before the save."""
     was_edited: bool
+    refuse: Callable[[RefusalError], NoReturn]
+    """Ends the attempt."""
 
     def is_reading(self, value: Any, name: str) -> bool:
         """Whether a live value is a reading of this process's clock."""
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
         """Return an iterator of `loader` that continues a saved pass. It is `iterator`, unless that is MISSING."""
-
-    def refuse(self, refusal: RefusalError) -> NoReturn:
-        """End the attempt."""
 
 
 class _Tripwire(torch.autograd.Function):

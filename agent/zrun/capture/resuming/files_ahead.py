@@ -1,0 +1,119 @@
+"""Keeps a resumed loop from using files from its own future.
+
+Suppose that zrun's state is of step 100, the script replaces `best.pt` at step 120, and it crashes at step 130. The
+resumed script finds a file from its future. The file is *ahead* until the loop has come to that change again.
+
+- If the loop reads a file that is ahead, or fails because of it, zrun refuses the resume. Listing its folder only gets
+  a warning, because that is how most scripts find their old checkpoints to delete.
+- If the loop deletes a file that the earlier attempt has deleted already, the file is created first, so that the
+  deletion succeeds.
+
+This module must not import torch.
+"""
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.script import frames
+from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.steps.training import training_of
+
+
+class _Ahead(NamedTuple):
+    step: int
+    """The number of steps that were complete at the change."""
+    version: tuple[int, int] | None
+    """The file's modification time and size at the resume, or None if it was missing."""
+    existed: bool
+    """Whether the file existed before the change."""
+
+
+class FilesAhead:
+    """From `begin` on, checks the script's file operations, until the loop has passed all of the earlier changes."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self.files: dict[Path, _Ahead] = {}
+        self.earlier_changes: list[dict[str, Any]] = []
+        """The earlier attempts' records: the file `path` changed `at` one step, `after` the state of another."""
+        self._tracker = tracker
+        self._training = training_of(tracker.rank)
+        self._refuse: Callable[[RefusalError], NoReturn] | None = None
+        self._is_exempt: Callable[[str], bool] = lambda _: False
+        """Tells whether `checkpoint.transient` covers a file's name. The loop may read such a file at any time."""
+        self._has_warned = False
+
+    def begin(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
+        """Watch the files that are ahead of the state of `step`. Call it once all ranks have put their files back."""
+        changes = (entry for entry in self.earlier_changes if entry["at"] is not None)  # old releases recorded logs too
+        # A change `at` a later step is ahead. A change at `step` itself may have come before or after the state was
+        # taken. It is ahead if the latest state before it, `after`, was already that of `step`.
+        later = (entry for entry in changes if entry["at"] > step or entry["after"] >= step)
+        for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
+            path = Path(entry["path"])
+            self.files[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))
+        self.earlier_changes = []
+        self._refuse = refuse
+        self._is_exempt = is_exempt
+
+    def end(self) -> None:
+        self.files = {}
+
+    def _is_ahead(self, path: Path) -> bool:
+        """Return whether the file is still as the earlier attempt left it, and the loop has not passed that change."""
+        ahead = self.files.get(path)
+        return ahead is not None and self._training.step <= ahead.step and ahead.version == _version_of(path)
+
+    def check(self, event: FileEvent) -> None:
+        if all(self._training.step > ahead.step for ahead in self.files.values()):
+            self.end()
+        elif event.operation is Operation.READ:
+            self._before_read(event.path)
+        elif event.operation is Operation.LIST and not self._has_warned:
+            self._before_listing(event.path)
+        elif event.is_removal and self._is_ahead(event.path) and self.files[event.path].version is None:
+            # The earlier attempt has deleted the file already, so the loop's deletion would fail.
+            event.recreate()
+
+    def _before_read(self, path: Path) -> None:
+        """Refuse the resume if the loop reads a file that is ahead.
+
+        A deleted file is not refused here. Either the read fails and `explain` sees the error, or the script expects
+        the failure, as when it polls for a file.
+        """
+        is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
+        if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
+            self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
+
+    def _before_listing(self, folder: Path) -> None:
+        # An import lists folders too, which is no concern of the training.
+        if any(frames.module_of(frame).startswith("importlib") for frame in frames.callers(sys._getframe())):  # noqa: SLF001 - documented
+            return
+        for path, ahead in self.files.items():
+            if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
+                self._has_warned = True
+                change = "deleted" if ahead.existed else "created"
+                finding = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
+                self._tracker.rank.warn(f"{finding}. The resume is not exact if the training depends on that list")
+                return
+
+    def explain(self, error: BaseException | None) -> RefusalError | None:
+        """Return a refusal if a file that is ahead has caused the script's error, as when its folder exists already."""
+        if not isinstance(error, (FileExistsError, FileNotFoundError)) or not isinstance(error.filename, (str, Path)):
+            return None
+        failed_path = Path(error.filename).resolve()
+        if not any(path.is_relative_to(failed_path) and self._is_ahead(path) for path in self.files):
+            return None
+        return RefusalError(f"the loop fails at {failed_path}, which was changed after zrun's state")
+
+
+def _version_of(path: Path) -> tuple[int, int] | None:
+    """Return what changes when any rank replaces the file, or None if it does not exist."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size

@@ -1,0 +1,136 @@
+"""Applies a state that has been loaded to the restarted script, and checks the result.
+
+The models and optimizers have their saved values by then. The script's other objects are described by a *graph*, whose
+roots are *scopes*: the variables of one frame, module or class. A RefusalError says that the resume cannot be exact.
+"""
+
+import importlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from zrun.capture.refusal import RefusalError, refuse_value
+from zrun.capture.saving import surroundings
+from zrun.capture.saving.captured_loop import CapturedLoop
+from zrun.capture.saving.components import LoopComponents, names_by_id
+from zrun.capture.saving.loop_state import Facts, digest_sources
+from zrun.capture.script import frames, passes
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.passes import Passes
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.comparison import GraphComparison
+from zrun.capture.variables.graph import Graph
+from zrun.capture.variables.restoring import GraphRestorer
+from zrun.capture.variables.views import Viewer
+from zrun.state.attributes.attribute_values import find_class
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.components import rng
+
+
+class LoadedState:
+    """The saved copies, from the load until `release`. Meanwhile, the script runs the start of its epoch again.
+
+    `refuse` ends the attempt.
+    """
+
+    def __init__(
+        self,
+        loop: CapturedLoop,
+        components: LoopComponents,
+        followed: Passes,
+        refuse: Callable[[RefusalError], NoReturn],
+    ) -> None:
+        self.refuse = refuse
+        self._state = loop.state
+        self._own = loop.nest.own
+        self._components = components
+        self._passes = followed
+
+        self.generators = rng.capture()
+        """The states of the global random generators, as they were loaded."""
+        self._weights = components.remember()
+        """Checksums of the weights and copies of the buffers, to notice or undo what the epoch's start does."""
+        if not loop.state.loaded:
+            raise RefusalError("the state has no variables")
+        self._stored = loop.state.loaded
+
+        self.graph, facts = Graph.from_state_dict(self._stored["graph"])
+        self.graph.exempt(Exemptions().covers)
+        self.facts = Facts(**facts)
+        """What was saved beside the graph, such as the position of each loop."""
+        self.changed = set(self.facts.changed)
+        """The paths of the values that training had changed before the save."""
+        for name in self.graph.modules:  # the loop may have imported it
+            with suppress(ImportError):
+                importlib.import_module(name)
+
+        source_digests = digest_sources(self._state.history)
+        self.edited_files = [file for file, digest in self.facts.sources.items() if source_digests.get(file) != digest]
+        self.was_edited = bool(self.edited_files)
+
+    def scopes_of_classes(self) -> list[Scope]:
+        classes = (find_class(*name) for name in self.graph.classes.values())
+        return [frames.scope_of_class(kind) for kind in classes if kind is not None]
+
+    def restore_variables(self, scopes: list[Scope], *, moves_iterators: bool = False) -> GraphRestorer:
+        """Put the saved variables back. The returned restorer tells what it has found."""
+        held = self._components.held()
+        restorer = GraphRestorer(self, Viewer(self._own, names_by_id(held)), held, final=moves_iterators)
+        restorer.restore(scopes)
+        return restorer
+
+    def restore_idle_loaders(self, restorer: GraphRestorer) -> None:
+        """Restore the DataLoaders that were between two epochs. Each is named by its index in the graph."""
+        idle = self._stored["idle"]
+        loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
+        self._passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
+
+    def undo_prologue(self) -> None:
+        """Undo what the start of the epoch has done to the models' buffers and the random generators."""
+        self._components.undo_prologue(self._weights)
+        rng.apply(self.generators)
+
+    def compare(self, scopes: list[Scope]) -> None:
+        """Raise RefusalError if the variables, torch's global settings or the environment differ from the saved."""
+        held = names_by_id(self._components.held())
+        comparison = GraphComparison(self.graph, self._own, held, was_edited=self.was_edited)
+        if differences := comparison.compare(scopes):
+            path, problem = differences[0]
+            others = f", and {len(differences) - 1} more differ" if differences[1:] else ""
+            raise refuse_value(path, problem + others)
+        now = self._state.describe_surroundings()
+        if (name := surroundings.first_difference(self.facts.surroundings, now)) is not None:
+            raise RefusalError(f"{name} is not as it was")
+
+    def continue_history(self) -> None:
+        """Tell this attempt's saves what training has changed in the earlier attempts."""
+        history = self._state.history
+        history.changed = set(self.changed)
+        history.large.changed = set(self.facts.changed_large)
+        self._state.read_checkpoint = self.facts.read_checkpoint
+
+    def release(self) -> None:
+        """Free the memory of the saved copies."""
+        self.graph = Graph()
+        self._stored = {}
+        self._state.loaded = None
+        self._weights.buffers.clear()
+
+    # Called while the variables are restored
+
+    def is_reading(self, value: Any, name: str) -> bool:
+        """Return whether a live value is a reading of this process's clock, such as `time.time()`."""
+        return self._state.history.clocks.clock_of(value, object, name) is not None
+
+    def pass_state(self, number: int) -> Mapping[str, Any]:
+        """Return the position of one of the passes over DataLoaders that were under way at the save."""
+        state: Mapping[str, Any] = self._stored["passes"][number]
+        return state
+
+    def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
+        """Return an iterator that continues the saved pass `number`. A pass is restored only once."""
+        loop_pass = None if iterator is MISSING else passes.pass_of(iterator)
+        if loop_pass is not None and loop_pass.restored == number:
+            return iterator
+        existing = None if iterator is MISSING else iterator
+        return self._passes.restore(number, self.pass_state(number), existing, loader, serves=False)

@@ -1,0 +1,157 @@
+"""Recognizes the saved *pass*, or iteration, of a `for` loop that is skipping its body after a restart.
+
+A pass is known by its *mark*: the integers among the loop's variables, and a digest of all of them. The *header* is the
+expression after `in`, and its *layers* are the nested iterables, of which `enumerate(tqdm(loader))` has three.
+A RefusalError says that the resume cannot be exact.
+"""
+
+import sys
+from collections.abc import Sized
+from types import FrameType
+from typing import Any, Final
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.resuming.loaded_state import LoadedState
+from zrun.capture.saving.marks import Mark, digest_of_item, mark_of
+from zrun.capture.script import header_layers, passes
+from zrun.capture.script.nest import Level
+from zrun.capture.script.passes import LoopPass, Passes
+from zrun.capture.script.tracer import Feeders, trace_feeders
+
+_SPARE_PASSES: Final = 1000
+_PASSES_PER_STEP: Final = 256
+"""A loop that skips more than these allow will never come to its saved pass."""
+
+
+class Skipper:
+    """Follows an outer loop, such as that over the epochs."""
+
+    def __init__(self, level: Level, layers: list[Any], saved_mark: Mark) -> None:
+        self.level = level
+        self.layers = layers
+        self._saved_integers, self._saved_digest = saved_mark
+        self._skipped = 0
+
+    def is_saved_pass(self, frame: FrameType) -> bool:
+        """Return whether the loop in `frame` has come to its saved pass. Raises RefusalError."""
+        integers, digest = mark_of(self.level, frame)
+        if header_layers.is_counted(self.layers):  # as by `range` or `enumerate`
+            if integers != self._saved_integers:
+                return False
+            if digest != self._saved_digest:
+                raise self._other_items()
+            return True
+
+        if digest != self._saved_digest:
+            return False
+        self._check_unique()
+        return True
+
+    def skip(self, _frame: FrameType, saved_step: int, /) -> None:
+        self._skipped += 1
+        if self._skipped > _SPARE_PASSES + _PASSES_PER_STEP * saved_step:
+            raise RefusalError(f"the loop at {self.level.place} does not come to its saved pass")
+
+    def _other_items(self) -> RefusalError:
+        return RefusalError(f"the loop at {self.level.place} does not give the same items again")
+
+    def _check_unique(self) -> None:
+        """Raise RefusalError unless the current item occurs only once in a plain sequence.
+
+        In `for size in [8, 16, 8]`, the skipping would stop at the first 8 although the last was saved.
+        """
+        source = self.layers[-1]
+        has_only_progress_bars = all(type(layer).__module__.startswith("tqdm") for layer in self.layers[:-1])
+        has_known_type = type(source).__module__ in {"builtins", "collections", "torch", "numpy"}
+        is_sequence = has_known_type and isinstance(source, Sized)
+        if has_only_progress_bars and is_sequence:
+            digests = [digest_of_item(item) for item in source]
+            if digests.count(digests[self._skipped]) == 1:
+                return
+        raise RefusalError(f"nothing tells the passes of the loop at {self.level.place} apart; use enumerate()")
+
+
+class StepLoopSkipper(Skipper):
+    """Follows the innermost loop, whose header may also draw from DataLoaders and from generators.
+
+    Each DataLoader is restored at the header's first read from it. It then *serves* stand-ins for the batches that were
+    read before the save, so that `enumerate` counts them, and is *in place* once it has served them all.
+
+    The generators, or *feeders*, are found by a trace while the header runs. Their integer variables, or *counters*,
+    tell how far they have come.
+    """
+
+    def __init__(
+        self, level: Level, layers: list[Any], loaded: LoadedState, followed: Passes, begun_in_set_up: list[LoopPass]
+    ) -> None:
+        super().__init__(level, layers, loaded.facts.marks[-1])
+        self.feeders: Feeders | None = None
+        self.feeding: list[LoopPass] = []
+        """The restored passes over DataLoaders from which the header reads."""
+        self.has_other_item = False
+        """The saved pass was found, but the data come in another order."""
+        self._loaded = loaded
+        self._passes = followed
+        self._begun_in_set_up = begun_in_set_up
+        self._spans_epochs = False
+        """The header reads from an iterator that the set-up has made."""
+
+    def trace_header(self, frame: FrameType) -> None:
+        """Collect the feeders while the header produces its next item. `is_saved_pass` ends the trace."""
+        if sys.gettrace() is not None:
+            raise RefusalError("a debugger or another trace function is active", lasting=False)
+        self.feeders = trace_feeders(frame)
+
+    def before_read(self, iterator: Any, loop_pass: LoopPass) -> None:
+        """Have each DataLoader from which the header reads continue a saved one, in the same order."""
+        if loop_pass in self.feeding or len(self.feeding) >= len(self._loaded.facts.feeding):
+            return
+        self._spans_epochs |= loop_pass in self._begun_in_set_up
+        number = self._loaded.facts.feeding[len(self.feeding)]
+        try:
+            self._passes.restore(number, self._loaded.pass_state(number), iterator, loop_pass.loader, serves=True)
+        except RefusalError as refusal:  # the script's generators must not see it
+            self._loaded.refuse(refusal)
+        restored = passes.pass_of(iterator)
+        assert restored is not None
+        self.feeding.append(restored)
+
+    def is_saved_pass(self, frame: FrameType) -> bool:
+        sys.settrace(None)
+        assert self.feeders is not None
+        saved = self._loaded.facts
+        integers, digest = mark_of(self.level, frame)
+        counters_agree = self.feeders.counters() == saved.counters
+        has_all_loaders = len(self.feeding) >= len(saved.feeding)
+        is_in_place = all(loop_pass.is_in_place for loop_pass in self.feeding)
+
+        if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
+            is_saved = integers == self._saved_integers
+        elif saved.feeding:  # such as `prefetch(loader)`
+            # An iterator that spans epochs has more batches to serve than this epoch takes, so only counters can tell.
+            has_counters = any(numbers for _, numbers in saved.counters)
+            is_told_by_counters = self._spans_epochs and has_counters and counters_agree
+            is_saved = has_all_loaders and (is_in_place or is_told_by_counters)
+        else:  # such as a list of batches, or a generator
+            is_saved = digest == self._saved_digest and counters_agree
+            if is_saved and not self._is_told_by_feeders(self.feeders):
+                self._check_unique()
+        if not is_saved:
+            return False
+
+        if not has_all_loaders or not counters_agree:
+            raise self._other_items()
+        # Unless the loaders are in place, the item is a stand-in. The loop's variables get the saved one in any case.
+        self.has_other_item = is_in_place and digest != self._saved_digest
+        return True
+
+    def _is_told_by_feeders(self, feeders: Feeders) -> bool:
+        """Return whether the feeders' variables tell equal items apart.
+
+        No state is taken in a loop's first pass, so a match there shows that they do not.
+        """
+        return self._skipped > 0 and bool(feeders.scopes())
+
+    def skip(self, frame: FrameType, saved_step: int, /) -> None:
+        super().skip(frame, saved_step)
+        self.trace_header(frame)

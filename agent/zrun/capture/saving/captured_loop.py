@@ -1,0 +1,177 @@
+"""Begins and ends the saving of a training loop that has been found.
+
+With the first state, a *plan* goes into the *ledger*, a record that later attempts read. It tells a restart where the
+loops and the models are. A RefusalError says that the loop cannot be resumed exactly.
+"""
+
+import uuid
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from zrun.capture.refusal import RefusalError
+from zrun.capture.saving import plan
+from zrun.capture.saving.components import LoopComponents
+from zrun.capture.saving.loop_state import LoopState
+from zrun.capture.saving.plan import LoopPlan, Route
+from zrun.capture.saving.prologue_watch import PrologueWatch
+from zrun.capture.saving.routes import find_routes, follow
+from zrun.capture.saving.saver import LoopSaver
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.nest import Nest
+from zrun.core import env
+from zrun.core.errors import CheckpointError
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.state.components import ddp_buckets
+from zrun.state.components.progress import Progress
+from zrun.state.components.train_state import TrainState
+from zrun.state.resume.state_sequence import StateSequence, Use
+from zrun.state.saves.state_saver import DiskPolicy
+from zrun.watch.guard import Guard
+from zrun.watch.rank import sigterm
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import training_of
+
+
+class CapturedLoop:
+    """Holds the script's models from `begin` to `release`. A resume calls `attach` and `begin_after_resume` instead.
+
+    `nest` has the loop that takes the steps and those around it, and `state` takes the script's variables.
+    """
+
+    def __init__(self, rank: RankContext, tracker: Tracker, guard: Guard, nest: Nest, state: LoopState) -> None:
+        self.nest = nest
+        self.state = state
+        self.components: LoopComponents | None = None
+        """The models and optimizers."""
+        self.saver: LoopSaver | None = None
+        """Decides when to save. It exists while the loop is being saved."""
+        self.prologue: PrologueWatch | None = None
+        """Warns if the start of an epoch, which a resume would run again, writes a file."""
+        self._rank = rank
+        self._tracker = tracker
+        self._guard = guard
+        self._training = training_of(rank)
+
+    @property
+    def _sequence(self) -> StateSequence:
+        """The job's snapshots and checkpoints. Its `saver` writes them, and `open()` gives the ranks' collectives."""
+        return self._rank.part(StateSequence)
+
+    def begin(self, frame: FrameType, arguments: list[str], steps_before: int) -> LoopPlan:
+        """Begin to save, at the top of the loop's body in `frame`, and return the plan. Collective."""
+        scopes = self.nest.scopes(frame, only_live=True)
+        models, optimizers = self._agree_on_routes(scopes)
+        components = self.attach(
+            models=[follow(self.nest.own, scopes, route) for route in models],
+            optimizers=[follow(self.nest.own, scopes, route) for route in optimizers],
+        )
+        # Every optimizer that has stepped must be among the objects that the components save.
+        saved_ids = set(map(id, components.held().values()))
+        stepping = optimizer_steps_of(self._rank).stepping()
+        if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
+            # `_take_baseline`, below, raises this refusal on all ranks together.
+            self.state.refusal = RefusalError("no variable leads to the optimizer")
+
+        planned = LoopPlan(
+            training=self._sequence.open().broadcast_from_rank_zero(uuid.uuid4().hex),
+            python=plan.python_version(),
+            ranks=self._rank.world_size,
+            arguments=plan.digest_arguments(arguments),
+            models=models,
+            optimizers=optimizers,
+            steps_before=steps_before,
+            **plan.describe_nest(self.nest),
+        )
+
+        self.state.read_checkpoint = self._tracker.resumption.has_resumed()
+        saver = self._take_baseline()
+        # The series of saves starts from the live state. None says that nothing was restored.
+        self._sequence.continue_after(self._training.step)
+        self._sequence.saver.adopt({"training": planned.training}, components.strategy, self._rank.rank)
+        self._sequence.saver.save_initial(None)
+        saver.on_first_state = partial(self.record_plan, planned)
+        saver.start(components, planned.training)
+        return planned
+
+    def _agree_on_routes(self, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
+        """Return the ways from the script's variables to the models that all ranks have, and to the optimizers."""
+        ranks = self._sequence.open()
+        all_routes = [routes for routes, _ in ranks.distinct(find_routes(self.nest.own, scopes))]
+        models, optimizers = all_routes[0]
+        models = [route for route in models if all(route in other_models for other_models, _ in all_routes)]
+        if not optimizers or any(other_optimizers != optimizers for _, other_optimizers in all_routes):
+            raise RefusalError("the variables do not lead to the same optimizers on every rank")
+        return models, optimizers
+
+    def attach(self, models: list[Any], optimizers: list[Any]) -> LoopComponents:
+        """Give the models and optimizers to the job's saver. Raises RefusalError on every rank if any cannot."""
+        problem = None
+        try:
+            self.components = LoopComponents(self._rank, models, optimizers, self.state)
+        except CheckpointError as error:
+            problem = str(error)
+        finally:
+            ddp_buckets.forget_early()
+        if problems := self._sequence.open().problems(problem):
+            raise RefusalError(next(iter(problems.values())))
+        assert self.components is not None
+        self.state.held = self.components.held
+        self._sequence.saver.attach(self.components)
+        return self.components
+
+    def _take_baseline(self) -> LoopSaver:
+        """Create the saver, and look at the variables once, so that later saves can tell what training changes."""
+        saver = LoopSaver(self._rank, self._tracker, self.state, self._guard)
+        self.saver = saver
+        self.prologue = PrologueWatch(self._tracker, self.nest)
+        self.state.try_to_take()
+        self.state.leave()
+        saver.agree_on_refusal()
+        return saver
+
+    def record_plan(self, planned: LoopPlan) -> None:
+        if env.of_rank("LOCAL_RANK", "0") == "0":
+            self._tracker.ledger.append(plan.PLANNED, plan=asdict(planned))
+
+    def begin_after_resume(self, training_id: str, values: Mapping[str, Any], restored: Progress | None) -> None:
+        """Continue the saves after the `restored` state, with which these `values` were stored. Collective."""
+        assert self.components is not None
+        saver = self._take_baseline()
+        self._sequence.values = dict(values)
+        self._sequence.continue_after(values["step"])
+        self._sequence.saver.save_initial(restored)
+        saver.start(self.components, training_id)
+
+    def release(self, *, failed: bool) -> None:
+        """Stop saving, and let go of the script's objects, whose memory it may need. This starts no collective."""
+        if self.prologue is not None:
+            self.prologue.end()
+        saver = self.saver
+        self.saver = None
+        if self.components is None:
+            return
+
+        sequence = self._sequence
+        if saver is not None:
+            self._training.remove_saver(saver)
+        with suppress(Exception):  # another rank may be gone
+            if failed:
+                sequence.saver.leave()
+            else:
+                sequence.saver.finish()
+                if self._rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self._rank)):
+                    # zrun's checkpoints are marked for deletion, which happens once the job has succeeded.
+                    sequence.cache.training_ended(framework_saved=False)
+
+        # Empty objects replace all that refers to the script's models.
+        sequence.saver.attach(TrainState())
+        sequence.saver.policy = DiskPolicy()
+        sequence.use = Use.TAKEN  # no later training may save over the loop's states
+        self.state.held = dict
+        self.state.leave()
+        self.components = None

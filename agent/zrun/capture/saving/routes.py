@@ -1,0 +1,123 @@
+"""Finds the script's models and optimizers, in a way that a restart can repeat.
+
+A restart must find them before it has read any state, so each has a *route*: the name of a function or module (a
+*scope*), and then attribute names and positions. `["main", "trainer", "nets", 0]` leads to `trainer.nets[0]` in
+`main()`. Routes avoid the *late* variables, which the training loops assign, because a restart may not have those yet.
+
+A `Viewer` lists the items and attributes of any value other than an *atom*, which is an immutable one such as a number.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from torch import nn
+from torch.optim import Optimizer
+
+from zrun.capture.saving.plan import Route
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import atoms, bulk
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.views import UnseenError, Viewer
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.components.optimizer import tensors_in
+from zrun.state.data.walker import CONTAINERS, Found, Walker
+
+
+class _Candidate(NamedTuple):
+    route: Route
+    target: Any
+    """A module or an optimizer."""
+    is_late: bool
+
+
+def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
+    """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
+    search = _ComponentSearch(own)
+    candidates = [*search.candidates(scopes, late=False), *search.candidates(scopes, late=True)]
+    optimizers = [
+        candidate
+        for candidate in candidates
+        if isinstance(candidate.target, Optimizer) and "param_groups" in vars(candidate.target)
+    ]
+    modules = [candidate for candidate in candidates if isinstance(candidate.target, nn.Module)]
+    trained_ids = {id(tensor) for optimizer in optimizers for tensor in tensors_in(optimizer.target.param_groups)}
+    return _outermost_models(modules, trained_ids), _outermost_optimizers(optimizers)
+
+
+def _outermost_models(modules: list[_Candidate], trained_ids: set[int]) -> list[Route]:
+    early_ids = {id(module.target) for module in modules if not module.is_late}
+    models = []
+    for module in modules:
+        parameter_ids = set(map(id, module.target.parameters()))
+        # The loops may replace a module that only their own variables reach, so there only trained parameters count.
+        if id(module.target) not in early_ids:
+            parameter_ids &= trained_ids
+        if parameter_ids:
+            models.append(module)
+
+    submodule_ids = {id(child) for model in models for child in model.target.children()}
+    return [model.route for model in models if id(model.target) not in submodule_ids]
+
+
+def _outermost_optimizers(optimizers: list[_Candidate]) -> list[Route]:
+    wrapped_ids: set[int] = set()
+    for optimizer in optimizers:
+        nested = with_nested({"": optimizer.target}).values()
+        wrapped_ids.update(id(inner) for inner in nested if inner is not optimizer.target)
+    return [optimizer.route for optimizer in optimizers if id(optimizer.target) not in wrapped_ids]
+
+
+def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
+    """Return the value at the end of a route, or MISSING."""
+    viewer = Viewer(own, {})
+    value = next((scope for scope in scopes if scope.name == route[0]), MISSING)
+    for step in route[1:]:
+        if value is MISSING or atoms.encode(value) is not MISSING:
+            return MISSING
+        view = viewer.view(value)
+        if type(step) is int:
+            value = dict(enumerate(view.items)).get(step, MISSING)
+        else:
+            value = view.members.get(str(step), MISSING)
+    return value
+
+
+class _ComponentSearch(Walker):
+    """Finds modules and optimizers. The Walker calls the overrides `items` and `members` to learn what to enter."""
+
+    def __init__(self, own: OwnCode) -> None:
+        super().__init__()
+        self._viewer = Viewer(own, {})
+
+    def candidates(self, scopes: list[Scope], *, late: bool) -> Iterator[_Candidate]:
+        """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
+        for scope in scopes:
+            names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
+            for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
+                # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
+                if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
+                    # For `trainer.nets[0]`, `root` is the entry of `trainer`, and `rest` has the keys "nets" and "0".
+                    root, *rest = [entry, *entry.holders()][::-1]
+                    route: Route = [scope.name, names[root.path], *(_step_of(link.key) for link in rest)]
+                    yield _Candidate(route, entry.value, is_late=late)
+
+    def items(self, _entry: Found) -> None:
+        # Give the Walker no items, because `members` lists them too, under their positions.
+        return None
+
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        value = entry.value
+        is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
+        if is_data or atoms.encode(value) is not MISSING:
+            return None
+        with suppress(UnseenError):  # the first save reports it
+            view = self._viewer.view(value)
+            return view.members | {str(position): item for position, item in enumerate(view.items)}
+        return None
+
+
+def _step_of(key: str) -> str | int:
+    """Return one step of a route: an item's position, or an attribute's name."""
+    return int(key) if key.isdigit() else key
