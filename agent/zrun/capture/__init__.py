@@ -27,7 +27,7 @@ saved, but gets a digest (variables/bulk.py).
 **Resuming.** The ledger tells a restart which loops to edit (saving/plan.py). Each gets `if not there yet: continue`
 as its first statement (resuming/rewriting.py). The set-up runs as usual, and `enumerate`, tqdm and the like advance by
 themselves (resuming/reentry.py). The variables are put back before and after the *prologue*, which is the code between
-an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring.py). The prologue may change
+an outer loop's top and the next loop, so that `lr *= 0.5` counts once (variables/restoring/). The prologue may change
 no file (resuming/files.py), and the loop may read none that is newer than the state (resuming/files_ahead.py).
 
 **Checking.** A resume is *refused* unless it passes two checks:
@@ -39,7 +39,7 @@ If only its generators or its data order differ, and the script has no checkpoin
 (resuming/choice.py).
 
 Neither check sees what the graph does not hold. So each snapshot refuses, while the job is still healthy, every value
-that it cannot see into (variables/views.py), and every change outside the graph that it notices
+that it cannot see into (variables/views/), and every change outside the graph that it notices
 (variables/libraries.py, saving/surroundings.py). A refusal goes into the ledger, and from then on the script resumes
 in its own way. If it comes during a resume, the rank exits without running any more of the script, and the restart is
 free (resuming/exits.py).

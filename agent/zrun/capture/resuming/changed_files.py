@@ -32,7 +32,7 @@ class ChangedFiles:
         for path, kind in event.changes():
             if self.protected.paths:
                 self.protected.before_change(path)
-            self.recorder.before_change(path, is_checkpoint=kind is not Kind.OTHER)
+            self.recorder.before_change(path, is_checkpoint=kind != Kind.OTHER)
 
     def prepare_resume(self, training_id: str, attempt: int) -> None:
         """Read what earlier attempts have recorded, before the script runs. `attempt` is the last that has trained."""

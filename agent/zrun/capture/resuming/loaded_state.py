@@ -20,8 +20,8 @@ from zrun.capture.script.passes import Passes
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.comparison import GraphComparison
 from zrun.capture.variables.graph import Graph
-from zrun.capture.variables.restoring import GraphRestorer
-from zrun.capture.variables.views import Viewer
+from zrun.capture.variables.restoring.restorer import GraphRestorer
+from zrun.capture.variables.views.viewer import Viewer
 from zrun.state.attributes.attribute_values import find_class
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng

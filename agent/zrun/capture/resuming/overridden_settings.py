@@ -12,7 +12,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.script.frames import Scope
 from zrun.capture.script.nest import Nest
 from zrun.capture.variables.graph import Node
-from zrun.capture.variables.views import Kind
+from zrun.capture.variables.views.view import Kind
 from zrun.core.strings.formatting import format_list
 from zrun.restart import sources
 from zrun.watch.rank.context import RankContext

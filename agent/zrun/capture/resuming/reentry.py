@@ -42,7 +42,7 @@ from zrun.capture.script.frames import Scope
 from zrun.capture.script.passes import LoopPass, Passes
 from zrun.capture.script.tracer import Feeders
 from zrun.capture.variables.atoms import MISSING
-from zrun.capture.variables.restoring import GraphRestorer
+from zrun.capture.variables.restoring.restorer import GraphRestorer
 from zrun.formats.step_records import Part
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.state.components import rng
@@ -277,7 +277,9 @@ class Reentry:
             return
 
         self._has_checked_settings = True
-        settings = overridden_settings.settings_among(restorer.overridden, self._nest.scopes(frame, only_live=False))
+        settings = overridden_settings.settings_among(
+            restorer.overrides.entries, self._nest.scopes(frame, only_live=False)
+        )
         overridden_settings.check_outermost_loop(self._nest, settings)
         # If the set-up loads a checkpoint, any value that training changes may have come from there.
         if loaded.facts.read_checkpoint or self._script_loaded_checkpoint:
@@ -325,9 +327,9 @@ class Reentry:
         """
         layers = [(level, layer) for level, skipper in self._skippers.items() for layer in skipper.layers]
         for level, layer in layers:
-            if (path := restorer.misplaced.get(id(layer))) is not None:
+            if (path := restorer.pairing.misplaced.get(id(layer))) is not None:
                 raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
-            if level < self._level and header_layers.keeps_state(layer, is_saved=restorer.has_paired(layer)):
+            if level < self._level and header_layers.keeps_state(layer, is_saved=restorer.pairing.has_paired(layer)):
                 place = self._nest.levels[level].place
                 raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
 

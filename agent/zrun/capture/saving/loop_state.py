@@ -8,7 +8,7 @@ The state is a dict:
 
 The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A loop's *header* is
 the expression after `in`, and its *feeders* are the generators from which that draws. The *surroundings* are torch's
-global settings and the environment. The `_check` methods *refuse*, with a RefusalError, a state from which the loop
+global settings and the environment. The checks *refuse*, with a RefusalError, a state from which the loop
 could not resume exactly.
 """
 
@@ -23,6 +23,7 @@ from zlib import crc32
 from zrun.capture.refusal import RefusalError
 from zrun.capture.saving import surroundings
 from zrun.capture.saving.components import names_by_id
+from zrun.capture.saving.header_changes import HeaderChanges
 from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.marks import Mark, mark_of
 from zrun.capture.script import passes, syntax
@@ -30,9 +31,10 @@ from zrun.capture.script.frames import Scope
 from zrun.capture.script.nest import Nest
 from zrun.capture.script.passes import LoopPass, Passes
 from zrun.capture.script.tracer import Feeders
-from zrun.capture.variables.graph import CONTENT
+from zrun.capture.variables.graph import CONTENT, is_node
+from zrun.capture.variables.history import History
 from zrun.capture.variables.libraries import LibraryGlobals
-from zrun.capture.variables.survey import MODEL, GraphSurvey, History, Watched
+from zrun.capture.variables.survey import GraphSurvey
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,7 @@ class LoopState:
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
         self.history = History.of(nest.own)
         self.held: Callable[[], Mapping[str, Any]] = dict
-        """Returns the objects that the TrainState saves. See `LoopComponents.held`."""
+        """Returns the models, the optimizers and their tensors by name. The TrainState saves those."""
         self.read_checkpoint = False
         self.refusal: RefusalError | None = None
         self.loaded: dict[str, Any] | None = None
@@ -89,6 +91,7 @@ class LoopState:
 
         self._nest = nest
         self._libraries = LibraryGlobals(nest.own)
+        self._header_changes = HeaderChanges(nest)
         self._passes = followed
         self._logs = logs
         self._inherited = inherited
@@ -99,8 +102,6 @@ class LoopState:
         self._header_reads_loader = False
         """The step loop's header reads from a DataLoader."""
         self._first_surroundings: dict[str, Any] = {}
-        self._previous: tuple[list[Mark], Mapping[Watched, Any]] = [], {}
-        """The marks and the watched values at the previous survey."""
 
     @property
     def was_taken(self) -> bool:
@@ -154,24 +155,15 @@ class LoopState:
 
         feeding = self._feeding(frame)
         held = names_by_id(self.held())
-        inner_headers = [header for number, header in self._nest.headers.items() if number > 0]
-        watched_names = {name for header in inner_headers for name in header.variables | header.attributes}
-        survey = GraphSurvey(self.history, held, watched_names)
+        survey = GraphSurvey(self.history, held, self._header_changes.names())
         scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
         graph = survey.run(scopes)
-        self._check_headers(survey.watched)
-        self._check_reached(survey, held)
+        self._header_changes.check(self.marks, survey.watched)
+        _check_optimizer_is_reached(survey, held)
+        _check_persistent_workers(survey, self.history.changed)
         self._libraries.check(survey.values)
 
-        # The header's passes come first. The node of a loader's iterator gets the index of its pass as its content.
-        under_way = list(feeding)
-        for node, iterator in survey.passes:
-            loop_pass = passes.pass_of(iterator)
-            assert loop_pass is not None
-            if loop_pass not in under_way:
-                under_way.append(loop_pass)
-            node["content"] = under_way.index(loop_pass)
-
+        under_way = _number_passes(feeding, survey)
         facts = Facts(
             marks=self.marks,
             counters=feeders.counters(),
@@ -201,51 +193,33 @@ class LoopState:
             raise RefusalError(f"training changes {name}")
         return now
 
-    def _check_headers(self, now: Mapping[Watched, Any]) -> None:
-        """Refuse an inner loop whose header names a value that may have changed since that loop began.
 
-            for epoch in range(9):
-                count = 10 * epoch        fine: `count` stays the same while the inner loop runs
-                for i in range(count):
-                    shrink()              refused if it changes `count`: a resume would build a shorter range
+def _check_optimizer_is_reached(survey: GraphSurvey, held: Mapping[int, str]) -> None:
+    optimizers = {name for name in held.values() if name.startswith("optimizer ")}
+    if optimizers.isdisjoint(node.get("held") for node in survey.graph.nodes):
+        raise RefusalError("no variable leads to the optimizer any more")
 
-        Surveys are too rare to tell when a value has changed. So any change counts, unless it is of a variable that
-        only the outer loops can assign. `now` has a fingerprint of each value that a header names.
-        """
-        previous_marks, before = self._previous
-        self._previous = self.marks, now
-        changed = [place for place, fingerprint in now.items() if before and before.get(place) != fingerprint]
 
-        for number, header in self._nest.headers.items():
-            if number == 0:  # a resume evaluates the outermost header before it restores any variable
-                continue
-            where = self._nest.levels[number].place
-            models = [
-                place.path for place, fingerprint in now.items() if fingerprint is MODEL and place.name in header.used
-            ]
-            if models:
-                raise RefusalError(f"the header of the loop at {where} uses {models[0]}, whose weights change")
-            # The outer loops explain a change only if one of them has moved on since the previous survey.
-            is_same_epoch = previous_marks[:number] == self.marks[:number]
-            for place in changed:
-                is_named = place.name in (header.variables if place.is_variable else header.attributes)
-                # `is_late`: the training loops assign the variable. `shared`: some function declares it global or
-                # nonlocal, and so might assign it from the inner loop.
-                is_of_outer_loop = place.is_late and place.name not in header.shared and not is_same_epoch
-                if is_named and not is_of_outer_loop:
-                    raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
+def _check_persistent_workers(survey: GraphSurvey, changed_paths: set[str]) -> None:
+    """Refuse if training has assigned an attribute of a dataset that a loader's persistent workers have copied."""
+    nodes = survey.graph.nodes
+    for index, loader in survey.loaders.items():
+        reference = nodes[index]["members"].get("dataset")
+        if is_node(reference) and loader.persistent_workers:
+            (dataset_index,) = reference
+            prefix = f"{nodes[dataset_index]['path']}."
+            assigned = (path for path in changed_paths if not path.endswith(CONTENT))
+            if changed := [path for path in assigned if path.startswith(prefix)]:
+                raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")
 
-    def _check_reached(self, survey: GraphSurvey, held: Mapping[int, str]) -> None:
-        """Refuse if the optimizer is out of reach, or if persistent workers hold an outdated dataset."""
-        nodes = survey.graph.nodes
-        optimizers = {name for name in held.values() if name.startswith("optimizer ")}
-        if not optimizers & {node.get("held") for node in nodes}:
-            raise RefusalError("no variable leads to the optimizer any more")
-        for index, loader in survey.loaders.items():
-            dataset = nodes[index]["members"].get("dataset")
-            # A node refers to another as `[index]`.
-            if type(dataset) is list and loader.persistent_workers:
-                prefix = f"{nodes[dataset[0]]['path']}."
-                assigned = (path for path in self.history.changed if not path.endswith(CONTENT))
-                if changed := [path for path in assigned if path.startswith(prefix)]:
-                    raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")
+
+def _number_passes(feeding: list[LoopPass], survey: GraphSurvey) -> list[LoopPass]:
+    """Return the header's passes and then the variables', and give each saved iterator the index of its pass."""
+    under_way = list(feeding)
+    for node, iterator in survey.passes:
+        loop_pass = passes.pass_of(iterator)
+        assert loop_pass is not None
+        if loop_pass not in under_way:
+            under_way.append(loop_pass)
+        node["content"] = under_way.index(loop_pass)
+    return under_way

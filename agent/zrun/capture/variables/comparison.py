@@ -24,7 +24,8 @@ from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables import atoms, bulk, graph, parts
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.graph import Graph, Node
-from zrun.capture.variables.views import DIGESTED, Kind, UnseenError, View, Viewer
+from zrun.capture.variables.views.view import DIGESTED, Kind, UnseenError, View
+from zrun.capture.variables.views.viewer import Viewer
 
 
 class GraphComparison:
@@ -82,24 +83,21 @@ class GraphComparison:
             self._match_node(reference[0], value, path)
 
     def _match_node(self, index: int, value: Any, path: str) -> None:
-        if index not in self._values and self._is_free(index, value):
+        node = self._graph.nodes[index]
+        # An object belongs to one node only, but any equal text or closed file will do for another.
+        is_interchangeable = node["kind"] in {Kind.TEXT, Kind.CLOSED}
+        is_free = is_interchangeable or id(value) not in self._node_indexes
+        if is_free and index not in self._values:
             self._values[index] = value
             self._node_indexes[id(value)] = index
             self._queue.append(index)
-        elif self._values.get(index, MISSING) is not value and not self._is_like(index, value):
-            self.differences.append((path, "is not the object that it was"))
+            return
 
-    def _is_free(self, index: int, value: Any) -> bool:
-        """Return whether the value may be paired with this node. Normally an object belongs to one node only."""
-        return id(value) not in self._node_indexes or self._has_no_identity(index)
-
-    def _has_no_identity(self, index: int) -> bool:
-        """Return whether any equal object will do for this node, as for a text or a closed file."""
-        return self._graph.nodes[index]["kind"] in {Kind.TEXT, Kind.CLOSED}
-
-    def _is_like(self, index: int, value: Any) -> bool:
-        """Return whether the value equals a node for which any equal object will do."""
-        return self._has_no_identity(index) and not self._compare(self._graph.nodes[index], value)
+        if self._values.get(index, MISSING) is value:
+            return
+        if is_interchangeable and self._compare(node, value) is None:
+            return
+        self.differences.append((path, "is not the object that it was"))
 
     def _compare(self, node: Node, value: Any) -> str | None:
         """Return how a live value differs from its node, or None."""
@@ -112,15 +110,15 @@ class GraphComparison:
             return "is not what it was, and cannot be made"
         if view.kind is Kind.OBJECT and node.get("held") != self._held.get(id(value)):
             return "is not the model or optimizer that it was"
+        if view.data is not None:  # the memory of a storage or array
+            self._addresses[id(value)] = view.data.data_ptr()
         if not self._has_content(node, value, view):
             return "has another content, order or position"
-        return self._compare_children(node, view)
+        return self._match_members(node, view) or self._match_items(node, view)
 
     def _has_content(self, node: Node, value: Any, view: View) -> bool:
         content: Any = node.get("content")
-        # `data` is the memory of a storage or array. Its address is noted for `_compare_sharing`.
         if view.data is not None:
-            self._addresses[id(value)] = view.data.data_ptr()
             saved = self._graph.bytes_of(node)
             if saved is None:
                 return bool(bulk.digest(view.data) == content["digest"])
@@ -142,7 +140,8 @@ class GraphComparison:
             return sorted(map(repr, view.content)) == sorted(map(repr, content))
         return atoms.is_same(view.content, content)
 
-    def _compare_children(self, node: Node, view: View) -> str | None:
+    def _match_members(self, node: Node, view: View) -> str | None:
+        """Match the attributes, or return why that is impossible."""
         members = node.get("members", {})
         # A frame may have more variables than were saved, because those that it never reads again are omitted.
         has_dead_variables = view.kind in {Kind.SCOPE, Kind.GENERATOR}
@@ -150,7 +149,10 @@ class GraphComparison:
             return f"has {min(added)}, which it did not have"
         for name, reference in members.items():
             self._match(reference, view.members.get(name, MISSING), graph.child_path(node, name, is_member=True))
+        return None
 
+    def _match_items(self, node: Node, view: View) -> str | None:
+        """Match the items and their keys, or return why that is impossible."""
         keys = node.get("keys")
         items = node.get("items", [])
         if keys is not None and view.keys is not None and len(keys) != len(view.keys):
@@ -180,8 +182,10 @@ class GraphComparison:
                 moved = saved ^ {part for part, _ in parts.find(value, self._node_indexes)}
                 paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
                 self.differences += [(path, f"does not share what it did with {node['path']}") for path in paths]
-            elif "within" in node and node["within"][0] in self._values:
+            elif "within" in node:
                 owner, offset = node["within"]
+                if owner not in self._values:
+                    continue
                 if self._addresses[id(value)] != self._addresses[id(self._values[owner])] + offset:
                     other = self._graph.nodes[owner]["path"]
                     self.differences.append((node["path"], f"no longer shares its memory with {other}"))

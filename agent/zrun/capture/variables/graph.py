@@ -1,6 +1,6 @@
 """The stored form of the script's variables: numbered nodes, and the tensors that have their larger contents.
 
-A node is a dict that describes one object (views.py), with a `path` for messages. For each value in that object, the
+A node is a dict that describes one object (views/), with a `path` for messages. For each value in that object, the
 node has a *reference*:
 
     an atom                         an immutable value, such as a number (atoms.py)

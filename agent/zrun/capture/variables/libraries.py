@@ -21,7 +21,7 @@ import torch
 from zrun.capture.refusal import refuse_value
 from zrun.capture.script import frames
 from zrun.capture.script.own_code import OwnCode
-from zrun.capture.variables import views
+from zrun.capture.variables.views.services import is_plain_library, is_service
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, dict_of, is_generator, items_of
 from zrun.watch.objects import digests
@@ -111,7 +111,7 @@ class LibraryGlobals:
             if package not in self._own.words or self._own.has(name):
                 continue
             members = dict(dict_of(module))
-            if views.is_plain_library(name):
+            if is_plain_library(name):
                 yield from _data_of_module(name, members)
             elif name == package:
                 # This is Python, torch or a service, where only the scalars that the script names count.
@@ -141,7 +141,7 @@ def _holds_data(kind: type) -> bool:
     """
     bases = [vars(base) for base in kind.__mro__[:-1]]
     is_proxy = any("__class__" in base or type(base.get("__getattribute__")) is FunctionType for base in bases)
-    return not (kind is type(None) or is_proxy or issubclass(kind, _NO_DATA) or views.is_service(kind))
+    return not (kind is type(None) or is_proxy or issubclass(kind, _NO_DATA) or is_service(kind))
 
 
 def _is_numerical(value: Any) -> bool:

@@ -53,7 +53,11 @@ class VariableClocks(Clocks):
         return {word for line in lines for word, _ in _WORD.findall(line)}
 
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:
-        """Return the functions whose results are assigned to a name, directly or through one other variable."""
+        """Return the functions whose results are assigned to a name, directly or through one other variable.
+
+        The base class asks this to learn whether a clock is among them. After `now = time.time(); start = now`, the
+        answer for "start" has "time".
+        """
         if (owner, attribute) not in self._calls:
             words = self._words_in(attribute)
             copied = [word for name, is_call in words if not is_call for word in self._words_in(name)]
@@ -69,21 +73,21 @@ def names_in_signal_handlers(own: OwnCode) -> set[str]:
     codes = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     texts = own.texts()
     names: set[str] = set()
-    raised_in_handlers: Counter[str] = Counter()
+    set_in_handlers: Counter[str] = Counter()
     for code in codes:
         if code is not None and code.co_filename in texts:
             strings = (constant for constant in code.co_consts if isinstance(constant, str))
             names.update(code.co_names, code.co_freevars, strings)
             last = max(line or 0 for _, _, line in code.co_lines())
             handler_lines = texts[code.co_filename].splitlines()[code.co_firstlineno - 1 : last]
-            raised_in_handlers += _raised_in("\n".join(handler_lines))
+            set_in_handlers += _flags_set_in("\n".join(handler_lines))
     if not names:
         return names
 
-    raised_elsewhere = _raised_in("\n".join(texts.values())) - raised_in_handlers
-    return names - set(raised_elsewhere)
+    set_elsewhere = _flags_set_in("\n".join(texts.values())) - set_in_handlers
+    return names - set(set_elsewhere)
 
 
-def _raised_in(text: str) -> Counter[str]:
-    """Count, by name, the assignments that may raise a flag: all but those of False and None."""
+def _flags_set_in(text: str) -> Counter[str]:
+    """Count, by name, the assignments that may set a flag: all but those of False and None."""
     return Counter(name for name, value in _ASSIGNMENT.findall(text) if not value.startswith(("False", "None")))

@@ -1,74 +1,36 @@
-"""Recreates a saved value, or changes a live one in place, for restoring.py. It calls no constructor of the script.
+"""Recreates a saved value, or changes a live one in place. It calls no constructor of the script.
 
-A *node* is the dict that describes one saved value, and a View describes a live value in the same terms. `shape` is
-what cannot be changed in place, and `content` is what can:
-
-    kind            shape                                     content
-    OBJECT, DICT    [module, class]
-    LIST, TUPLE     [module, class, a deque's maxlen]
-    SET, TEXT       [module, class]                           the encoded items, or the text
-    RANDOM          [module, class, bit generator, device]    [state in hex, its rest, NumPy's seed sequence if any]
-    LOG             the mode's letters after "a"              the path
-    INPUT           the path                                  the position in the file
-    TENSOR, HELD    (not used here)                           requires_grad
-    ITERATOR        "sequence"                                the number of items left
-                    "range", "count"                          the arguments that give the remaining numbers
-                    "enumerate"                               the next index
-
-HELD is a tensor of a model or optimizer. MISSING stands for a value that cannot be made.
+A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
+what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
+does not exist or cannot be made.
 """
 
-import itertools
 import os
 import random
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import MethodType
-from typing import Any, Final
+from types import MethodType, SimpleNamespace
+from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from zrun.capture.script import frames
-from zrun.capture.variables import atoms, views
+from zrun.capture.variables import atoms
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.graph import Node
-from zrun.capture.variables.views import Kind, View
+from zrun.capture.variables.views.view import Kind
 from zrun.state.attributes.attribute_values import find_class
 from zrun.state.data import worker_generators
 from zrun.state.data.walker import set_attribute
 
 
-def seek(node: Node, iterator: Any, view: View | None) -> bool:
-    """Move a built-in iterator to its saved position if that is possible, and return whether it is there."""
-    assert view is not None
-    saved: Any = node.get("content")
-    if view.content == saved:
-        return True
-
-    if view.shape == "sequence":
-        # The saved content is the number of items that were left.
-        iterator.__setstate__(len(view.items[0]) - saved)
-        return True
-
-    if view.shape in {"range", "count"} and view.content[1:] == saved[1:]:
-        # These cannot be set, but can be advanced: the content begins with the next number, and may end with a step.
-        stride = saved[-1] if len(saved) > 1 else 1
-        steps, rest = divmod(saved[0] - view.content[0], stride or 1)
-        if steps > 0 and not rest:
-            # A deque without room consumes the items, and keeps none.
-            deque(itertools.islice(iterator, steps), maxlen=0)
-            return True
-    return False
-
-
 def assemble(node: Node, items: list[Any]) -> Any:
-    """Make an immutable value from its items."""
+    """Make a bound method, a partial function, a tuple or a view of an array from its items."""
     kind = node["kind"]
     if kind == Kind.METHOD:
         return MethodType(*items)
@@ -78,36 +40,18 @@ def assemble(node: Node, items: list[Any]) -> Any:
         function.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
         return function
     if kind == Kind.TUPLE:
+        module, class_name, *_ = node["shape"]
         with suppress(TypeError):
-            return tuple.__new__(find_class(*node["shape"][:2]), items)  # type: ignore[arg-type]
+            return tuple.__new__(find_class(module, class_name), items)  # type: ignore[arg-type]
         return MISSING
 
-    if kind == Kind.ARRAY_VIEW:
-        dtype, shape, strides, offset = node["shape"]
-        if isinstance(items[0], torch.Tensor):
-            return items[0].detach().numpy()
-        with suppress(ValueError):
-            return sys.modules["numpy"].ndarray(shape, dtype, items[0], offset, strides)
-        return MISSING
-    return _ITERATORS[node["shape"]](node.get("content"), items)
-
-
-def _iterator_at(left: int, items: list[Any]) -> Any:
-    iterator = iter(items[0])
-    with suppress(AttributeError):
-        iterator.__setstate__(max(0, len(items[0]) - left))
-    return iterator
-
-
-_ITERATORS: Final[dict[str, Callable[[Any, list[Any]], Any]]] = {
-    views.ENDED: lambda *_: iter(()),
-    "sequence": _iterator_at,
-    "range": lambda bounds, _: iter(range(*bounds)),
-    "count": lambda numbers, _: itertools.count(*numbers),
-    "enumerate": lambda index, items: enumerate(items[0], index),
-    "zip": lambda _, items: zip(*items, strict=False),
-    "map": lambda _, items: map(*items),
-}
+    (base,) = items
+    dtype, shape, strides, offset = node["shape"]
+    if isinstance(base, torch.Tensor):
+        return base.detach().numpy()
+    with suppress(ValueError):
+        return sys.modules["numpy"].ndarray(shape, dtype, base, offset, strides)
+    return MISSING
 
 
 def build(node: Node) -> Any:
@@ -115,11 +59,13 @@ def build(node: Node) -> Any:
     kind = node["kind"]
     shape: Any = node.get("shape")
     if kind == Kind.TEXT:
-        return bytes.fromhex(node["content"]) if shape[1] == "bytes" else node["content"]
+        _, class_name = shape
+        return bytes.fromhex(node["content"]) if class_name == "bytes" else node["content"]
     if kind == Kind.FUNCTION:
         function = atoms.look_up(*shape)
         return function if callable(function) and atoms.name_of(function) == shape else MISSING
     if kind == Kind.LOG and Path(node["content"]).exists():
+        # The content is the log's path, and the shape is the rest of its mode, such as "b".
         return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
     if kind == Kind.CLOSED:
         with open(os.devnull) as closed:  # noqa: PTH123
@@ -127,7 +73,10 @@ def build(node: Node) -> Any:
     if kind == Kind.RANDOM:
         return _build_generator(*shape)
 
-    saved_class: Any = find_class(*shape[:2]) if kind in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET} else None
+    if kind not in {Kind.OBJECT, Kind.DICT, Kind.LIST, Kind.SET}:
+        return MISSING
+    module, class_name, *_ = shape
+    saved_class: Any = find_class(module, class_name)
     # A "held" node is a model or an optimizer, which only the script can make.
     if saved_class is None or "held" in node:
         return MISSING
@@ -139,12 +88,13 @@ def build(node: Node) -> Any:
 
 
 def _build_instance(kind: Any, shape: list[Any]) -> Any:
-    """Make an empty instance through its built-in base. `type(sys.implementation)` is SimpleNamespace."""
-    bases = (OrderedDict, defaultdict, dict, list, deque, type(sys.implementation), object)
+    """Make an empty instance through its built-in base."""
+    bases = (OrderedDict, defaultdict, dict, list, deque, SimpleNamespace, object)
     base: Any = next(candidate for candidate in bases if issubclass(kind, candidate))
     instance = base.__new__(kind)
     if base is deque:
-        deque.__init__(instance, (), shape[2])
+        _, _, maxlen = shape
+        deque.__init__(instance, (), maxlen)
     elif issubclass(kind, nn.Module):
         nn.Module.__init__(instance)
     elif issubclass(kind, DataLoader):
@@ -168,12 +118,7 @@ def set_content(node: Node, value: Any) -> None:
     kind = node["kind"]
     content: Any = node.get("content")
     if kind == Kind.RANDOM:
-        # There is at most one seed sequence, and only for a NumPy generator.
-        for seed in content[2:]:
-            bits = value.bit_generator
-            with suppress(ValueError, TypeError):  # before NumPy 2
-                bits.__setstate__((bits.state, type(bits.seed_seq)(**seed)))
-        worker_generators.write(value, worker_generators.State(bytes.fromhex(content[0]), content[1]))
+        _set_random_state(value, *content)
     elif kind == Kind.SET and isinstance(value, set):
         saved = dict.fromkeys(map(atoms.decode, content))
         for item in [item for item in value if item not in saved]:
@@ -181,8 +126,16 @@ def set_content(node: Node, value: Any) -> None:
         set.update(value, iter(saved))
     elif kind == Kind.INPUT:
         value.seek(content)
-    elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:
+    elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:  # HELD is a tensor of a model or optimizer
         value.requires_grad = content
+
+
+def _set_random_state(generator: Any, words_in_hex: str, rest: Any, numpy_seed: dict[str, Any] | None = None) -> None:
+    if numpy_seed is not None:
+        bits = generator.bit_generator
+        with suppress(ValueError, TypeError):  # before NumPy 2
+            bits.__setstate__((bits.state, type(bits.seed_seq)(**numpy_seed)))
+    worker_generators.write(generator, worker_generators.State(bytes.fromhex(words_in_hex), rest))
 
 
 def assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:

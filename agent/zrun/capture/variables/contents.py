@@ -1,0 +1,133 @@
+"""Decides how the bytes of the script's tensors, arrays, texts and large containers are saved.
+
+Large data that training does not change gets only a digest, which the data from a restart's set-up must match. Changes
+are measured from the *baseline*, an attempt's first walk over the variables, which saves nothing.
+
+A value is named by its *path*, such as `main.trainer.history[loss]`. It is *late* if only the variables that the
+training loops assign lead to it, so that a restart's set-up need not make it.
+"""
+
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import torch
+
+from zrun.capture.refusal import refuse_value
+from zrun.capture.variables import bulk, graph
+from zrun.capture.variables.graph import Graph
+from zrun.capture.variables.history import History
+from zrun.capture.variables.views.view import Kind, View
+from zrun.restart.models.byte_view import view_of
+from zrun.state.data.walker import CONTAINERS, Found
+from zrun.watch.objects import digests
+
+_INLINE_BYTES: Final = 256
+_MAX_TENSORS: Final = 16_384
+_MAX_WEIGHT: Final = 4_000_000
+"""The largest container that training may change, measured roughly in scalars (`bulk.weight_of`)."""
+
+
+class _Block(NamedTuple):
+    """The addresses of a node's memory on the host."""
+
+    start: int
+    end: int
+    node: int
+
+
+class Contents:
+    """Serves one walk, which describes each object by a *node* of the graph. An `entry` is a value with its path."""
+
+    def __init__(self, history: History, saved: Graph) -> None:
+        self.is_late = False
+        """The walk sets this once only late values remain."""
+        self._history = history
+        self._graph = saved
+        self._memory: list[_Block] = []
+
+    def digest_if_unchanged(self, entry: Found) -> str | None:
+        """Return the digest of a large text or container that need not be saved, and None for any other value."""
+        value = entry.value
+        is_text = type(value) in {str, bytes}
+        if not is_text and not (issubclass(type(value), CONTAINERS) and bulk.is_large(value)):
+            return None
+        try:
+            digest = self._digest(entry.path, value)
+        except bulk.NotDataError:
+            digest = None
+        if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
+            raise refuse_value(entry.path, "is too large to save, and training may change it")
+        return digest
+
+    def _digest(self, path: str, value: Any) -> str | None:
+        """Return the digest of a large value, or None if it must be saved."""
+        large = self._history.large
+        if self._history.has_baseline:
+            return None if self.is_late else large.if_unchanged(path, value)
+        if not self.is_late:
+            large.begin(path, value)
+        return ""  # the baseline is never stored
+
+    def content_of(self, entry: Found, view: View, index: int) -> Any:
+        """Return the `content` of the node `index`. `view.data` is the value's memory, if it has any."""
+        if view.kind is Kind.TEXT:
+            return entry.value.hex() if isinstance(entry.value, bytes) else str(entry.value)
+        if view.kind is Kind.TABLE:
+            return self._digest_table(entry)
+        if view.data is None:
+            return view.content
+
+        data = view.data
+        if data.is_cpu and data.numel():
+            start = data.data_ptr()
+            self._memory.append(_Block(start, start + data.numel(), index))
+
+        is_gradient = ".grad." in entry.path
+        is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
+        if is_large and (digest := self._digest(entry.path, data)) is not None:
+            return {"digest": digest}
+        if data.is_cpu and not (is_large or is_gradient):
+            self._history.note(entry.path + graph.CONTENT, digests.checksum(data))
+        if data.is_cpu and data.numel() <= _INLINE_BYTES:
+            return {"hex": view_of(data).hex()}
+        return {"tensor": self._keep(entry.path, data)}
+
+    def _digest_table(self, entry: Found) -> str:
+        try:
+            digest = bulk.digest(bulk.rows_of(entry.value))
+        except bulk.NotDataError:
+            raise refuse_value(entry.path, "holds objects that keep their state in native code") from None
+        if not self.is_late and self._history.has_changed(f"{entry.path} (rows)", digest):
+            raise refuse_value(entry.path, f"is a {type(entry.value).__name__} that training changes")
+        return digest
+
+    def _keep(self, path: str, data: torch.Tensor) -> str:
+        """Add memory to the graph's tensors, and return its name there.
+
+        The name follows from the path and the size, so that equal tensors of several ranks are stored once.
+        """
+        tensors = self._graph.tensors
+        if len(tensors) >= _MAX_TENSORS:
+            raise refuse_value(path, "is one of too many tensors to save")
+        name = f"{crc32(path.encode(errors='replace')):08x}-{data.numel()}"
+        while name in tensors:
+            name += "+"
+        tensors[name] = data
+        return name
+
+    def link_memory(self) -> None:
+        """Record which nodes have their memory inside that of another.
+
+        An array and a tensor may use the same memory without referring to each other. The array then owns it.
+        """
+        nodes = self._graph.nodes
+        # This order puts an owner before the blocks inside it: by start, the larger first, and an array first.
+        blocks = sorted(
+            self._memory, key=lambda block: (block.start, -block.end, nodes[block.node]["kind"] == Kind.STORAGE)
+        )
+        owner = _Block(0, 0, 0)
+        for block in blocks:
+            if block.start < owner.end:
+                nodes[block.node]["within"] = [owner.node, block.start - owner.start]
+            else:
+                owner = block

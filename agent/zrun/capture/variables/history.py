@@ -1,0 +1,84 @@
+"""Remembers the script's values from one *survey*, or walk over them, to the next, to tell what training changes.
+
+A value is named by its *path*, such as `main.trainer.history[loss]`. It is *late* if only the variables that the
+training loops assign lead to it, so that a restart's set-up need not make it.
+"""
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from zrun.capture.refusal import refuse_value
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import atoms, bulk, readings
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.views.sets import is_saved_elsewhere
+from zrun.capture.variables.views.view import Kind, View
+
+
+class _Fixed(NamedTuple):
+    object_id: int
+    shape: Any
+    """What cannot be changed in place, such as a class or a size."""
+
+
+@dataclass(slots=True)
+class History:
+    """What the surveys of one attempt have learned. The first of them is the *baseline*, and saves nothing."""
+
+    own: OwnCode
+    clocks: readings.VariableClocks
+    has_baseline: bool = False
+    large: bulk.Digests = field(default_factory=bulk.Digests)
+    first: dict[str, Any] = field(default_factory=dict)
+    """The immutable values at the baseline by path, and digests of what small lists and tensors held."""
+    changed: set[str] = field(default_factory=set)
+    """The paths of the values that training has changed, in any attempt."""
+    scopes: set[str] = field(default_factory=set)
+    """The names of the frames, modules and classes at the baseline."""
+    _fixed: dict[str, _Fixed] = field(default_factory=dict)
+    """The values at the baseline that a resume could not make, by path."""
+    _fixed_ids: set[int] = field(default_factory=set)
+
+    @classmethod
+    def of(cls, own: OwnCode) -> "History":
+        return cls(own, readings.VariableClocks(own))
+
+    def note(self, path: str, atom: Any) -> None:
+        if not self.has_baseline:
+            self.first[path] = atom
+        elif not atoms.is_same(self.first.get(path, MISSING), atom):
+            self.changed.add(path)
+
+    def has_changed(self, key: str, summary: Any) -> bool:
+        """Return whether a value's summary differs from the first one given for `key`, which is kept."""
+        first_summary = self.first.setdefault(key, summary)
+        return bool(first_summary != summary)
+
+    def check_can_be_made(self, path: str, value: Any, view: View, *, is_late: bool) -> None:
+        """Refuse a value that a resume cannot make, such as a closure or a generator, unless the script will make it.
+
+        The set-up is taken to make what existed at the baseline. So such a value must be neither new nor changed in
+        shape. Late values may be new, because the loops may make them again.
+        """
+        # The qualified name of such a function contains "<locals>" or "<lambda>".
+        is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
+        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
+            return
+
+        is_set = isinstance(value, (set, frozenset)) and not all(map(is_saved_elsewhere, value))
+        if is_set and self.has_changed(f"{path} (members)", view.shape):
+            raise refuse_value(path, "is a set of objects that training changes")
+
+        if not self.has_baseline:
+            self._fixed[path] = _Fixed(id(value), view.shape)
+            self._fixed_ids.add(id(value))
+            return
+        if is_late:
+            return
+
+        subject = f"is a {type(value).__name__} that training has"
+        at_baseline = self._fixed.get(path)
+        if at_baseline is None and id(value) not in self._fixed_ids:
+            raise refuse_value(path, f"{subject} created, and that a resume could not create again")
+        if at_baseline is not None and at_baseline.object_id == id(value) and at_baseline.shape != view.shape:
+            raise refuse_value(path, f"{subject} changed, and that a resume could not change again")

@@ -1,0 +1,1 @@
+"""Puts the saved variables back into a restarted script. Begin with restorer.py."""

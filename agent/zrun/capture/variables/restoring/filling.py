@@ -1,0 +1,155 @@
+"""Gives a live or newly made value its saved items, content and attributes, in place.
+
+A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
+what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
+does not exist or cannot be made.
+
+A node's `keys`, `items` and `members` (attributes) are *references*: `[index]` for another node, or an *atom*, which is
+an immutable value such as a number.
+"""
+
+import os
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from zrun.capture.variables import atoms, caches, graph
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.graph import Node
+from zrun.capture.variables.restoring import building
+from zrun.capture.variables.restoring.overrides import Overrides
+from zrun.capture.variables.views.torch_values import MODULE_DEFAULTS
+from zrun.capture.variables.views.view import Kind, View
+from zrun.state.attributes import clocks
+
+
+class References(Protocol):
+    def resolve(self, reference: Any, current: Any = MISSING) -> Any:
+        """Return the value that a reference stands for. `current` is the live value in its place."""
+
+    def resolve_items(self, node: Node, view: View | None) -> list[Any] | None:
+        """Return the values of a node's items, or None if one is missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Filler:
+    references: References
+    overrides: Overrides
+    """Collects the values that the set-up has set differently, so that the user can be told."""
+    is_reading: Callable[[Any, str], bool]
+    """Tells from a live value and its name whether it is a reading of this process's clock."""
+    final: bool
+    """A resume makes several passes over the nodes. In a final one, the loops are at their saved iterations."""
+
+    def fill(self, node: Node, value: Any, view: View, *, is_new: bool) -> None:
+        if node["kind"] == Kind.DICT:
+            self._fill_dict(node, value, view)
+        elif node["kind"] == Kind.CACHE:
+            self._fill_cache(node, value)
+        elif node["kind"] == Kind.LIST:
+            self._fill_list(node, value, view, is_new=is_new)
+        elif view.content != node.get("content"):
+            building.set_content(node, value)
+        self._fill_members(node, value, view)
+
+    def _fill_list(self, node: Node, value: Any, view: View, *, is_new: bool) -> None:
+        items = self.references.resolve_items(node, view)
+        if items is None or are_same(view.items, items):
+            return
+        has_only_atoms = not any(map(graph.is_node, node.get("items", ())))
+        if has_only_atoms and not is_new:
+            self.overrides.note_content(node)
+        base: Any = deque if isinstance(value, deque) else list  # so that no code of a subclass runs
+        base.clear(value)
+        base.extend(value, items)
+
+    def _fill_dict(self, node: Node, value: dict[Any, Any], view: View) -> None:
+        """Replace a dict's items, unless one is missing that was not *left* to the script, as transient ones are."""
+        assert view.keys is not None
+        live = dict(zip(view.keys, view.items, strict=True))
+        pairs = []
+        for position, saved_key in enumerate(node["keys"]):
+            if (key := self.references.resolve(saved_key)) is MISSING:
+                return
+            item = self._resolve_named(node, "items", position, key, live.get(key, MISSING))
+            if item is not MISSING:
+                pairs.append((key, item))
+            elif not graph.is_left(node["items"][position]):
+                return
+
+        has_keys = are_same(view.keys, [key for key, _ in pairs])
+        if not (has_keys and are_same(view.items, [item for _, item in pairs])):
+            base: Any = OrderedDict if isinstance(value, OrderedDict) else dict
+            base.clear(value)
+            for key, item in pairs:
+                base.__setitem__(value, key, item)
+
+    def _fill_cache(self, node: Node, cache: Any) -> None:
+        """Refill an `lru_cache` by repeating its saved calls.
+
+        Only a `final` pass does that, because the calls' arguments must be restored first. The pass after it then pairs
+        the new results with the saved ones.
+        """
+        calls = [self.references.resolve(call) for call in node["keys"]]
+        if self.final and not any(call is MISSING for call in calls):
+            caches.repeat(cache, calls)
+
+    def _fill_members(self, node: Node, value: Any, view: View) -> None:
+        saved = node.get("members", {})
+        changes = {}
+        for name in saved:
+            current = view.members.get(name, MISSING)
+            member = self._resolve_named(node, "members", name, name, current)
+            if member is not MISSING and not are_same([current], [member]):
+                changes[name] = member
+        if changes:
+            building.assign(value, view.kind, changes)
+        # Delete the attributes that the saved object did not have, except those that every nn.Module has.
+        if view.kind in {Kind.OBJECT, Kind.DICT}:
+            for name in view.members.keys() - saved.keys() - MODULE_DEFAULTS:
+                with suppress(AttributeError):
+                    object.__delattr__(value, name)
+
+    def _resolve_named(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
+        """Return the value for an attribute, or for the item of a dict.
+
+        Its reference is `node[field][place]`. `name` is the attribute's name or the key, and `current` the live value.
+        """
+        reference = node[field][place]
+        if graph.is_left(reference):
+            return current
+        if graph.is_clock(reference):
+            has_live_reading = current is not MISSING and self.is_reading(current, name)
+            return current if has_live_reading else clocks.reading(*reference[graph.CLOCK])
+
+        value = self.references.resolve(reference, current)
+        if graph.is_node(reference) or current is MISSING or value is MISSING or are_same([current], [value]):
+            return value
+
+        # The atom differs from the live one. Unless training has changed it, the set-up must have.
+        path = graph.child_path(node, name, is_member=field == "members")
+        if type(name) is not str or path in self.overrides.changed_by_training:
+            return value
+        if _is_gone(value, current):
+            # The graph itself is changed, so that later passes and the comparison accept the new path too.
+            node[field][place] = graph.LEFT
+            return current
+        self.overrides.entries.append((node, path))
+        return value
+
+
+def are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
+    """Return whether both hold the same objects or equal scalars, in the same order."""
+    return len(live) == len(saved) and all(
+        first is second or (type(first) in atoms.PLAIN and type(first) is type(second) and atoms.is_same(first, second))
+        for first, second in zip(live, saved, strict=True)
+    )
+
+
+def _is_gone(saved: Any, current: Any) -> bool:
+    """Whether both are paths, and only the new one exists, as with a temporary folder on another machine."""
+    are_paths = type(saved) is type(current) and isinstance(saved, (str, Path)) and "/" in str(saved)
+    return are_paths and os.path.exists(current) and not os.path.exists(saved)  # noqa: PTH110 - these never raise

@@ -1,0 +1,168 @@
+"""Pairs each saved object with at most one live value: the one at the same place, if it has the same kind and shape.
+
+A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
+what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
+does not exist or cannot be made.
+
+A node's `keys`, `items` and `members` (attributes) are *references*: `[index]` for another node, or an *atom*, which is
+an immutable value such as a number.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from zrun.capture.script.frames import Scope
+from zrun.capture.variables import atoms, graph, parts
+from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.graph import Graph, Node
+from zrun.capture.variables.views.iterators import FINITE_ITERATORS
+from zrun.capture.variables.views.view import ENDED, Kind, UnseenError, View
+from zrun.capture.variables.views.viewer import Viewer
+
+_MAX_ADVANCE: Final = 1000
+"""How often a generator is resumed to bring it to the `yield` at which it was saved."""
+
+
+class Pair(NamedTuple):
+    value: Any
+    view: View
+
+
+class Pairing:
+    """Walks the saved graph and the live values side by side. Only a `final` pairing advances iterators.
+
+    `held` has the models, the optimizers and their tensors by name. `was_edited` says that the script has changed.
+    """
+
+    def __init__(self, saved: Graph, viewer: Viewer, held: Mapping[str, Any], *, final: bool, was_edited: bool) -> None:
+        self.pairs: dict[int, Pair] = {}
+        """The partner of each paired node, by the node's index."""
+        self.misplaced: dict[int, str] = {}
+        """By id, the path of each built-in iterator that was not at its saved position."""
+
+        self._nodes = saved.nodes
+        self._scope_indexes = saved.scopes
+        self._viewer = viewer
+        self._held = held
+        self._final = final
+        self._was_edited = was_edited
+
+        self._paired_ids = set(map(id, held.values()))
+        """The ids of the live values that no further node may be paired with."""
+        self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
+        """The only permitted partner of each *part* of large, unsaved data, as after `row = dataset[5]`."""
+
+    def run(self, scopes: list[Scope]) -> None:
+        """Pair all that the models and the variables of these frames, modules and classes reach."""
+        for index, node in enumerate(self._nodes):
+            name = node["shape"] if node["kind"] == Kind.HELD else node.get("held", "")
+            if name in self._held:
+                self.pairs[index] = Pair(self._held[name], self._viewer.view(self._held[name]))
+        for index in list(self.pairs):
+            self._pair_all(self._children(index))
+
+        # The variables that the loops assign come last, since they may refer to other objects than when saved.
+        late = []
+        for scope in scopes:
+            if (index := self._scope_indexes.get(scope.name)) is None:
+                continue
+            self.pairs[index] = Pair(scope, self._viewer.view(scope))
+            for name, reference in self._nodes[index].get("members", {}).items():
+                pair = reference, scope.variables.get(name, MISSING)
+                if name in scope.late:
+                    late.append(pair)
+                else:
+                    self._pair_all([pair])
+        self._pair_all(late[::-1])
+
+    def has_paired(self, value: Any) -> bool:
+        return id(value) in self._paired_ids
+
+    def _pair_all(self, waiting: list[tuple[Any, Any]]) -> None:
+        """Pair each (reference, live value) and its children. `waiting` is a stack, so its last entry comes first."""
+        while waiting:
+            reference, value = waiting.pop()
+            if not graph.is_node(reference):
+                continue
+            (index,) = reference
+            if self._are_free(index, value):
+                self._pair_if_alike(index, value)
+                if index in self.pairs:
+                    waiting += self._children(index)[::-1]
+
+    def _are_free(self, index: int, value: Any) -> bool:
+        if index in self.pairs or value is MISSING or id(value) in self._paired_ids:
+            return False
+        if atoms.encode(value) is not MISSING:  # an atom has no node
+            return False
+        return index not in self._parts or self._parts[index] is value
+
+    def _pair_if_alike(self, index: int, value: Any) -> None:
+        node = self._nodes[index]
+        if node["kind"] == Kind.UNCHANGED:  # large data, which is not looked into
+            view = View(Kind.UNCHANGED, atoms.name_of(type(value)))
+        else:
+            try:
+                view = self._viewer.view(value)
+            except UnseenError:
+                return
+
+        if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
+            self.misplaced[id(value)] = node["path"]
+        # The saved iterator was exhausted, so exhaust the live one too.
+        if self._final and node.get("shape") == ENDED and type(value) in FINITE_ITERATORS:
+            deque(value, maxlen=0)  # a generator may be suspended in its loop's last pass
+            view = self._viewer.view(value)
+
+        if (view.kind, view.shape) != (node["kind"], node.get("shape")) or not self._can_take(node, view):
+            return
+        if view.kind is Kind.GENERATOR and self._final and view.content != node["content"]:
+            view = self._advance(value, node)
+
+        self.pairs[index] = Pair(value, view)
+        self._paired_ids.add(id(value))
+        if saved_parts := node.get("parts"):
+            live = parts.follow(value, (route for _, route in saved_parts))
+            self._parts.update(zip((part for part, _ in saved_parts), live, strict=True))
+
+    def _can_take(self, node: Node, view: View) -> bool:
+        """Return whether a live value of the right kind and shape may stand for the node.
+
+        The content that tells is a function's first line, or a log's path. A text cannot be changed in place.
+        """
+        if view.kind is Kind.FUNCTION:  # several may have one name
+            return self._was_edited or view.content == node.get("content")
+        if view.kind is Kind.LOG:
+            return view.content == node["content"] or not Path(node["content"]).exists()
+        return view.kind is not Kind.TEXT
+
+    def _advance(self, generator: Any, node: Node) -> View:
+        """Run a generator until it stands at its saved `yield`, and return its new view."""
+        for _ in range(_MAX_ADVANCE):
+            if generator.gi_frame is None or generator.gi_frame.f_lasti == node["content"]:
+                break
+            next(generator, None)
+        return self._viewer.view(generator)
+
+    def _children(self, index: int) -> list[tuple[Any, Any]]:
+        """Return the references of a paired node, each with the live value in its place."""
+        node = self._nodes[index]
+        view = self.pairs[index].view
+        children = [(reference, view.members.get(name, MISSING)) for name, reference in node.get("members", {}).items()]
+        children += [([part], self._parts[part]) for part, _ in node.get("parts", ())]
+        items = node.get("items", ())
+        if view.keys is None:
+            return children + list(zip(items, view.items, strict=False))
+
+        live = dict(zip(view.keys, view.items, strict=True))
+        # A dict's item is found by its key. A key that is an object without a partner is matched by its position.
+        for position, (key, reference) in enumerate(zip(node["keys"], items, strict=True)):
+            if not graph.is_node(key):
+                children.append((reference, live.get(atoms.decode(key), MISSING)))
+            elif key[0] in self.pairs:
+                children.append((reference, live.get(self.pairs[key[0]].value, MISSING)))
+            elif position < len(view.keys):
+                children += [(key, view.keys[position]), (reference, view.items[position])]
+        return children

@@ -1,0 +1,62 @@
+"""Returns a built-in iterator to its saved position, or makes a new one there.
+
+A *node* describes the saved iterator, and a View the live one. In both, `shape` names its type, `items` has what it
+iterates over, and `content` is its position:
+
+    "sequence"          the number of items left
+    "range", "count"    the arguments that give the remaining numbers
+    "enumerate"         the next index
+"""
+
+import itertools
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from zrun.capture.variables.graph import Node
+from zrun.capture.variables.views.view import ENDED, View
+
+
+def seek(node: Node, iterator: Any, view: View | None) -> bool:
+    """Move a built-in iterator to its saved position if that is possible, and return whether it is there."""
+    assert view is not None
+    saved: Any = node.get("content")
+    if view.content == saved:
+        return True
+
+    if view.shape == "sequence":
+        iterator.__setstate__(len(view.items[0]) - saved)
+        return True
+
+    if view.shape in {"range", "count"} and view.content[1:] == saved[1:]:
+        # These cannot be set, but can be advanced: the content begins with the next number, and may end with a step.
+        stride = saved[-1] if len(saved) > 1 else 1
+        steps, rest = divmod(saved[0] - view.content[0], stride or 1)
+        if steps > 0 and not rest:
+            # A deque without room consumes the items, and keeps none.
+            deque(itertools.islice(iterator, steps), maxlen=0)
+            return True
+    return False
+
+
+def make_iterator(node: Node, items: list[Any]) -> Any:
+    return _ITERATORS[node["shape"]](node.get("content"), items)
+
+
+def _iterator_at(left: int, items: list[Any]) -> Any:
+    iterator = iter(items[0])
+    with suppress(AttributeError):
+        iterator.__setstate__(max(0, len(items[0]) - left))
+    return iterator
+
+
+_ITERATORS: Final[dict[str, Callable[[Any, list[Any]], Any]]] = {
+    ENDED: lambda *_: iter(()),
+    "sequence": _iterator_at,
+    "range": lambda bounds, _: iter(range(*bounds)),
+    "count": lambda numbers, _: itertools.count(*numbers),
+    "enumerate": lambda index, items: enumerate(items[0], index),
+    "zip": lambda _, items: zip(*items, strict=False),
+    "map": lambda _, items: map(*items),
+}

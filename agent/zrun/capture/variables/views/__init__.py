@@ -1,0 +1,1 @@
+"""Describes live values, for saving, restoring and comparing them. Begin with view.py, and then viewer.py."""

@@ -1,0 +1,57 @@
+"""Tells which libraries may hold state of the training, and which are only *services*, such as logging or wandb."""
+
+import random
+import re
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from zrun.capture.variables.atoms import name_of
+
+SERVICES: Final = (
+    *("logging", "loguru", "warnings", "typing", "types", "argparse", "dataclasses", "re", "os", "_csv", "_abc"),
+    *("_thread", "weakref", "_weakrefset", "multiprocessing.synchronize", "multiprocessing.context", "filelock"),
+    *(
+        "multiprocessing.heap",
+        "_multiprocessing",
+        "psutil",
+        "rich",
+        "wandb",
+        "mlflow",
+        "tensorboard",
+        "tensorboardX",
+        "comet_ml",
+    ),
+    *("clearml", "neptune", "aim", "swanlab", "trackio", "matplotlib", "tokenizers", "sentencepiece", "tiktoken"),
+    *("torch.utils.tensorboard", "torch.utils.hooks", "torch.profiler", "torch.cuda.streams", "torch.cuda.graphs"),
+    *("torch._dynamo", "torch._inductor", "torch._ops", "torch._library", "torch.library", "triton"),
+    *("torch.distributed.distributed_c10d", "torch.distributed.device_mesh", "torch.distributed.fsdp._fully_shard"),
+    *("torch.distributed.tensor", "torch.distributed._composable", "torch._C._distributed_c10d", "zrun"),
+)
+"""The modules of objects whose state does not reach the training, or that the set-up creates alike every time."""
+NAMESPACES: Final = frozenset({"types.SimpleNamespace", "argparse.Namespace"})
+_CONSTANT_TYPES: Final = re.compile(
+    r"builtins\.(object|mappingproxy|property|\w+_descriptor|PyCapsule)|operator\.\w+getter|_struct\.Struct"
+    r"|(torch|numpy)\.[fi]info|torch\.[\w.]*ScriptFunction|numpy\._ArrayFunctionDispatcher|datetime\.timezone"
+    r"|.*\.(cython_function_or_method|pybind11_detail_function_record\w*)|_regex\.Pattern"
+)
+
+
+def is_service(kind: type) -> bool:
+    """Whether the instances of a library's class are constants, or belong to one of the SERVICES."""
+    name = ".".join(name_of(kind))
+    is_weak_table = name.startswith("weakref.") and name.endswith("Dictionary")
+    if is_weak_table or name in NAMESPACES:
+        return False
+    is_constant = _CONSTANT_TYPES.fullmatch(name) or issubclass(kind, random.SystemRandom)
+    return bool(is_constant) or is_in(str(kind.__module__), SERVICES)
+
+
+def is_plain_library(module: str) -> bool:
+    """Whether a module that is not the script's may have state of the training in its globals and closures."""
+    package = module.partition(".")[0]
+    return package != "torch" and package not in sys.stdlib_module_names and not is_in(module, SERVICES)
+
+
+def is_in(module: str, packages: Sequence[str]) -> bool:
+    return f"{module}.".startswith(tuple(f"{package}." for package in packages))

@@ -1,0 +1,94 @@
+"""Views sets. One of *atoms*, which are immutable values such as numbers, is saved. Any other is only compared.
+
+A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
+value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+"""
+
+from collections.abc import Callable, Mapping
+from numbers import Number
+from types import FunctionType
+from typing import Any, Final
+
+from torch import nn
+
+from zrun.capture.variables import atoms, bulk
+from zrun.capture.variables.atoms import MISSING, name_of
+from zrun.capture.variables.views.view import Kind, UnseenError, View
+from zrun.state.data.walker import CONTAINERS
+from zrun.watch.objects import digests
+
+_MAX_IN_SET: Final = 50_000
+_MAX_DEPTH_IN_SET: Final = 48
+
+
+def view_set(value: Any, view_of: Callable[[Any], View], held: Mapping[int, str]) -> View:
+    """View a set. `view_of` views any other value, and `held` names the models' objects by id."""
+    encoded = [atoms.encode(item) for item in value]
+    if any(item is MISSING for item in encoded):  # their order differs between processes, so it is only compared
+        return View(Kind.FIXED, sorted(map(_SetMembers(view_of, held, value).describe, value)))
+    # Numbers hash alike in every process, so their order can be restored. Strings do not.
+    has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
+    return View(Kind.SET, name_of(type(value)), encoded if has_fixed_order else sorted(encoded, key=repr))
+
+
+def is_saved_elsewhere(member: Any) -> bool:
+    """Whether a set need not look into this member."""
+    return isinstance(member, (nn.Parameter, nn.Module, FunctionType))
+
+
+class _SetMembers:
+    """Describes each member of one set by all that it holds, in a way that is equal in every process.
+
+    Objects hash by their addresses, so a restart could not tell which member is which. Such a set is only compared:
+    `{Tag("a"), Tag("b")}` gets a shape of two sorted strings, each "Tag DIGEST".
+    """
+
+    def __init__(self, view_of: Callable[[Any], View], held: Mapping[int, str], members: Any) -> None:
+        self._view_of = view_of
+        self._held = held
+        self._holders = [id(members)]
+        """The values through which the current one was reached."""
+        self._visits_left = _MAX_IN_SET
+        """How many more values may be visited before the set counts as too large."""
+
+    def describe(self, member: Any) -> str:
+        """Raises UnseenError. Parameters, modules and functions are saved elsewhere or have no state."""
+        if (atom := atoms.encode(member)) is not MISSING:
+            return repr(atom)
+        if is_saved_elsewhere(member):
+            return f"{type(member).__name__} {list(getattr(member, 'shape', ()))}"
+        try:
+            return f"{type(member).__name__} {self._digest(member)}"
+        except bulk.NotDataError:
+            raise UnseenError("a set whose members hold too much to compare") from None
+        except UnseenError as error:
+            raise UnseenError(f"a set that holds {error}") from None
+
+    def _digest(self, value: Any) -> str:
+        if (atom := atoms.encode(value)) is not MISSING:
+            return repr(atom)
+        if id(value) in self._held:
+            return self._held[id(value)]
+        # A cycle leads back to a value that is being digested, so name that by its depth.
+        if id(value) in self._holders:
+            return f"holder {self._holders.index(id(value))}"
+        self._visits_left -= 1
+        if self._visits_left < 0 or len(self._holders) > _MAX_DEPTH_IN_SET:
+            raise bulk.NotDataError
+        self._holders.append(id(value))
+        digest = bulk.digest(self._contents(value))
+        self._holders.pop()
+        return digest
+
+    def _contents(self, value: Any) -> Any:
+        if isinstance(value, (str, bytes)) or (isinstance(value, CONTAINERS) and bulk.is_large(value)):
+            return value
+        if isinstance(value, (set, frozenset)):
+            return sorted(map(self._digest, value))
+        view = self._view_of(value)
+        if view.kind is Kind.TABLE:
+            return bulk.rows_of(value)
+        content = None if view.kind is Kind.FUNCTION else view.content  # its line moves with any edit above it
+        data = None if view.data is None else bulk.digest(view.data)
+        parts = [*(view.keys or ()), *view.items, *view.members.values()]
+        return [repr([view.shape, content, data, *view.members]), *map(self._digest, parts)]

@@ -1,0 +1,89 @@
+"""Views tensors, storages, modules, optimizers and DataLoaders.
+
+A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
+value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+
+`held` names, by id, the tensors and storages of the models and optimizers, whose memory is saved separately.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from zrun.capture.variables.atoms import name_of
+from zrun.capture.variables.views.services import is_in
+from zrun.capture.variables.views.view import Kind, UnseenError, View, state_attributes
+from zrun.watch.objects import digests
+from zrun.watch.objects.shards import is_sharded, is_wrapper
+
+_MANAGE_HOOKS: Final = ("zrun", "torch.distributed.fsdp")
+_WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
+_WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
+"""The only attributes of the `_WRAPPERS` that count as state, besides their hooks."""
+MODULE_DEFAULTS: Final = frozenset(vars(nn.Module()))
+
+
+def view_storage(storage: torch.UntypedStorage, held: Mapping[int, str]) -> View:
+    if id(storage) in held:
+        return View(Kind.HELD, held[id(storage)])
+    data = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+    return View(Kind.STORAGE, [storage.nbytes(), str(storage.device)], data=data)
+
+
+def view_tensor(value: Any, held: Mapping[int, str]) -> View:
+    members = state_attributes(value)
+    for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+        members |= _of_hooks(name, getattr(value, name, None) or {})
+    if value.is_leaf:
+        members["grad"] = value.grad
+    if id(value) in held:
+        return View(Kind.HELD, held[id(value)], value.requires_grad, members=members)
+
+    class_dtype_size = [name_of(type(value)), str(value.dtype), list(value.shape)]
+    if is_sharded(value):
+        return View(Kind.SHARDED, [*class_dtype_size, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
+    if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
+        shape = [*class_dtype_size, list(value.stride()), value.storage_offset(), not value.is_leaf]
+        return View(Kind.TENSOR, shape, value.requires_grad, items=[value.untyped_storage()], members=members)
+    # A tensor subclass that keeps its data in inner tensors, such as a quantized weight.
+    if is_wrapper(value):
+        return View(
+            Kind.FIXED, class_dtype_size, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]]
+        )
+    if value.layout is torch.sparse_coo:
+        return View(Kind.FIXED, class_dtype_size, items=[value._indices(), value._values()])  # noqa: SLF001
+    if value.is_meta:
+        return View(Kind.FIXED, class_dtype_size)
+    raise UnseenError(f"a {type(value).__name__} with the layout {value.layout}")
+
+
+def view_torch_object(value: Any) -> View:
+    kind = type(value)
+    members: dict[str, Any] = {}
+    for name, member in state_attributes(value).items():
+        is_default = name in MODULE_DEFAULTS and isinstance(member, (dict, set)) and not member
+        if "hooks" in name and isinstance(member, dict) and name.startswith("_"):
+            members |= _of_hooks(name, member)
+        elif not is_default:
+            members[name] = member
+
+    if kind.__name__ in _WRAPPERS and kind.__module__.startswith("torch."):
+        members = {name: member for name, member in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
+    elif issubclass(kind, Optimizer):
+        members.pop("state", None)  # every optimizer's state is saved separately
+    elif issubclass(kind, DataLoader):
+        members.pop("_iterator", None)  # its position and its workers are saved separately
+    return View(Kind.OBJECT, name_of(kind), members=members)
+
+
+def _of_hooks(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
+    """Return the script's hooks as members, numbered by their order.
+
+    Their keys differ between processes, and those of zrun and `fully_shard` come and go.
+    """
+    script_hooks = [hook for hook in hooks.values() if not is_in(str(getattr(hook, "__module__", "")), _MANAGE_HOOKS)]
+    return {f"{name}[{index}]": hook for index, hook in enumerate(script_hooks)}

@@ -1,0 +1,114 @@
+"""Describes one live value: its kind, what identifies it, its own content, and the values that it holds.
+
+Saving, restoring and comparing all look through this description, so they agree on what the state is. A value that
+fits no kind is refused.
+
+Some examples:
+
+    value              kind       shape                        content   holds
+    [a, b]             LIST       ["builtins", "list", None]             items: a, b
+    Meter()            OBJECT     ["__main__", "Meter"]                  members: its attributes
+    iter([a, b])       ITERATOR   "sequence"                   2 left    items: the list
+    open("data.txt")   INPUT      "data.txt"                   offset
+    a logger           FIXED      ["logging", "Logger"]
+
+A FIXED value is never made, so whatever must be equal after a restart goes into its shape. Immutable values such as
+numbers are *atoms*, and have no View: `atoms.encode` returns MISSING for everything else. The TrainState saves the
+memory of models and optimizers.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+
+from zrun.capture.script import frames
+from zrun.core.compat import StrEnum
+from zrun.state.data.walker import attributes_of
+
+
+class Kind(StrEnum):
+    """The kinds of value that a graph can hold. Their strings are stored."""
+
+    SCOPE = "scope"
+    """The variables of a frame, a module or a class."""
+    LIST = "list"
+    """A list or a deque."""
+    TUPLE = "tuple"
+    DICT = "dict"
+    SET = "set"
+    TEXT = "text"
+    """A string or bytes that is too long for an atom."""
+    OBJECT = "object"
+    """An instance that consists of its attributes."""
+    FUNCTION = "function"
+    METHOD = "method"
+    PARTIAL = "partial"
+    CACHE = "cache"
+    """A function under `lru_cache`."""
+    TENSOR = "tensor"
+    SHARDED = "sharded"
+    STORAGE = "storage"
+    ARRAY = "array"
+    """A NumPy array with memory of its own."""
+    ARRAY_VIEW = "array-view"
+    BUFFER = "buffer"
+    RANDOM = "random"
+    HELD = "held"
+    """A tensor or storage that the TrainState saves."""
+    GENERATOR = "generator"
+    ITERATOR = "iterator"
+    PASS = "pass"  # noqa: S105 - over a DataLoader
+    INPUT = "input"
+    """A file that is open for reading."""
+    LOG = "log"
+    """A file that is open for writing."""
+    CLOSED = "closed"
+    TABLE = "table"
+    """A library's data, which is only compared."""
+    FIXED = "fixed"
+    """The value cannot be made. The set-up must have made it, and only what it holds is restored."""
+    UNCHANGED = "unchanged"
+    """A large container or text, of which a state has only the digest."""
+
+
+DIGESTED: Final = frozenset({Kind.TABLE, Kind.UNCHANGED})
+"""The kinds of which only a digest is saved."""
+ENDED: Final = "ended"
+"""The shape of any exhausted iterator."""
+
+
+@dataclass(slots=True)
+class View:
+    """One value, without the insides of the values that it holds.
+
+    `shape` is what cannot be changed in place, such as a class or a size, and `content` is what can. Both are JSON. A
+    live value can take a saved one's content if their kinds and shapes agree. `keys`, `items` and `members` are the
+    live values that it holds.
+    """
+
+    kind: Kind
+    shape: Any = None
+    content: Any = None
+    keys: Sequence[Any] | None = None
+    items: Sequence[Any] = ()
+    members: dict[str, Any] = field(default_factory=dict)
+    """A name that ends in `]` is no attribute, and cannot be assigned."""
+    data: torch.Tensor | None = None
+    """The value's memory as bytes, not copied."""
+
+
+class UnseenError(Exception):
+    """The value may have state that cannot be saved or compared. The message says what it is."""
+
+
+def state_attributes(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object that belong to its state.
+
+    Python's own are left out, and so is the state of `fully_shard`, whose name is random.
+    """
+    attributes = attributes_of(value).items()
+    return {
+        name: member for name, member in attributes if not (frames.is_special(name) or name.startswith("__composable"))
+    }

@@ -1,0 +1,134 @@
+"""Describes any live value as a View, through which it is saved, restored and compared.
+
+A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
+value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+"""
+
+import functools
+import io
+import json
+import random
+import threading
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodType
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from zrun.capture.script.frames import Scope
+from zrun.capture.script.own_code import OwnCode
+from zrun.capture.variables import caches
+from zrun.capture.variables.atoms import name_of
+from zrun.capture.variables.views.callables import view_callable
+from zrun.capture.variables.views.iterators import view_file, view_generator, view_iterator, view_pass
+from zrun.capture.variables.views.library_values import view_library_value
+from zrun.capture.variables.views.services import NAMESPACES, is_in, is_service
+from zrun.capture.variables.views.sets import view_set
+from zrun.capture.variables.views.torch_values import view_storage, view_tensor, view_torch_object
+from zrun.capture.variables.views.view import Kind, UnseenError, View, state_attributes
+from zrun.state.data import worker_generators
+from zrun.state.data.walker import CONTAINERS, is_generator
+
+_CONCURRENT: Final = ("queue", "_queue", "concurrent", "multiprocessing", "subprocess", "socket", "asyncio")
+
+
+class Viewer:
+    """Chooses the View of a value by its type.
+
+    `own` tells the script's modules from libraries. `held` names the models' tensors and storages, by id.
+    """
+
+    def __init__(self, own: OwnCode, held: Mapping[int, str]) -> None:
+        self._own = own
+        self._held = held
+
+    def view(self, value: Any) -> View:
+        """Describe a value other than an immutable one, such as a number. Raises UnseenError."""
+        kind = type(value)
+        if kind is Scope:
+            return View(Kind.SCOPE, value.position, members=dict(value.variables))
+        if issubclass(kind, CONTAINERS):
+            return (
+                view_set(value, self.view, self._held) if issubclass(kind, (set, frozenset)) else _of_container(value)
+            )
+        if issubclass(kind, (str, bytes)):
+            return View(Kind.TEXT, name_of(kind))
+
+        if issubclass(kind, torch.UntypedStorage):
+            return view_storage(value, self._held)
+        if issubclass(kind, torch.Tensor):
+            return view_tensor(value, self._held)
+        if issubclass(kind, (nn.Module, Optimizer, DataLoader, torch.amp.GradScaler)):
+            return view_torch_object(value)
+        if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
+            return view_callable(value, self._own)
+        # `is_generator` means a random generator. Python's generators follow below.
+        if is_generator(value) and not issubclass(kind, random.SystemRandom):
+            return self._of_random(value)
+
+        if kind is GeneratorType:
+            return view_generator(value)
+        if issubclass(kind, _BaseDataLoaderIter):
+            return view_pass(value)
+        if kind.__module__ in {"builtins", "itertools"} and hasattr(kind, "__next__"):
+            return view_iterator(value)
+        if issubclass(kind, io.IOBase) and not self._own.has(kind.__module__):
+            return view_file(value)
+        return view_library_value(value) or self._of_instance(value)
+
+    def _of_random(self, value: Any) -> View:
+        state = worker_generators.read(value)
+        content = [state.words.hex(), state.rest]
+        bit_generator = getattr(value, "bit_generator", value)
+        seed = getattr(getattr(bit_generator, "seed_seq", None), "state", None)
+        if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
+            # NumPy spawns further generators from the seed sequence, so that is state too.
+            content.append(json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist())))
+        shape = [*name_of(type(value)), type(bit_generator).__name__, str(getattr(value, "device", ""))]
+        return View(Kind.RANDOM, shape, content, members=state_attributes(value))
+
+    def _of_instance(self, value: Any) -> View:
+        kind = type(value)
+        module = str(kind.__module__)
+        is_namespace = ".".join(name_of(kind)) in NAMESPACES
+        has_local_values = kind is threading.local and bool(vars(value))
+        if is_service(kind) and not has_local_values and not self._own.has(module):
+            return View(Kind.FIXED, name_of(kind))
+
+        is_shared_value = module == "multiprocessing.sharedctypes"
+        is_thread = issubclass(kind, threading.Thread)
+        if is_thread or (is_in(module, _CONCURRENT) and not is_shared_value and not self._own.has(module)):
+            raise UnseenError(f"a {kind.__name__}, and so belongs to another thread or process")
+        if not (is_namespace or is_python_class(kind)):
+            raise UnseenError(f"a {module}.{kind.__qualname__}, which keeps its state in native code")
+        return View(Kind.OBJECT, name_of(kind), members=state_attributes(value))
+
+
+def is_python_class(kind: type) -> bool:
+    """Whether an instance has no state but its attributes, even if the class has a `__new__` of its own."""
+    constructors = (vars(base).get("__new__") for base in kind.__mro__[:-1])
+    has_attributes = bool(kind.__dictoffset__) or hasattr(kind, "__slots__")
+    return has_attributes and all(
+        constructor is None or isinstance(constructor, staticmethod) for constructor in constructors
+    )
+
+
+def _of_container(value: Any) -> View:
+    """View a dict or a sequence without running any of a subclass's code."""
+    kind = type(value)
+    members = state_attributes(value) if kind not in CONTAINERS else {}
+    if isinstance(value, dict):
+        pairs = list((OrderedDict if isinstance(value, OrderedDict) else dict).items(value))
+        if isinstance(value, defaultdict):
+            members["default_factory"] = value.default_factory
+        keys = [key for key, _ in pairs]
+        return View(Kind.DICT, name_of(kind), keys=keys, items=[item for _, item in pairs], members=members)
+
+    base: Any = next(candidate for candidate in (list, tuple, deque) if issubclass(kind, candidate))
+    shape = [*name_of(kind), value.maxlen if base is deque else None]
+    return View(Kind.TUPLE if base is tuple else Kind.LIST, shape, items=list(base.__iter__(value)), members=members)
