@@ -113,15 +113,9 @@ class Loops:
 
     def _edit_loops(self, start: plan.Start, entry: Entry) -> plan.Start:
         """Have the plan's loops edited as their modules load. Return `start` as it is if the plan is refused."""
-        # The number of ranks and the arguments must be as in the plan, and None skips either check. A job's command may
-        # start further ranks itself, so their number is not known yet. Such added ranks get their arguments from their
-        # launcher, so only rank 0 checks the arguments.
-        is_added = bool(env.get(env.ADDED_RANK))
-        is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
-        ranks = None if is_added or (is_command and self._rank.world_size == 1) else self._rank.world_size
         try:
             planned = plan.read_plan(entry)
-            nest = planned.find_nest(ranks, None if is_added else start.arguments)
+            nest = self._find_nest(planned, start.arguments)
         except RefusalError as declined:
             refusal.record(declined)
             refusal.report(self._rank, "zrun does not resume this loop", declined)
@@ -134,6 +128,16 @@ class Loops:
             else:
                 when_imported(module, partial(_edit_module, nest, module))
         return replace(start, plan=planned, nest=nest)
+
+    def _find_nest(self, planned: plan.LoopPlan, arguments: list[str]) -> Nest:
+        """Find the plan's loops. The number of ranks and the arguments must be as before, as far as they are known."""
+        if env.get(env.ADDED_RANK):  # the script has started this rank, and chosen its arguments
+            return planned.find_nest(ranks=None, arguments=None)
+
+        is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
+        if is_command and self._rank.world_size == 1:  # the job's command may yet start further ranks
+            return planned.find_nest(ranks=None, arguments=arguments)
+        return planned.find_nest(ranks=self._rank.world_size, arguments=arguments)
 
     def _install(
         self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType

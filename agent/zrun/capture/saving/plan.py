@@ -115,30 +115,26 @@ def read_plan(entry: Entry) -> LoopPlan:
 
 
 def newest_entry(entries: Sequence[Entry]) -> Entry | None:
-    """Return the entry that decides what a restart does, or None. `entries` are ordered by attempt.
+    """Return the plan or refusal that decides what a restart does, or None. `entries` are ordered by attempt."""
+    in_vain = _attempt_that_gave_way_in_vain(entries)
+    refusals = [entry for entry in entries if entry["event"] == REFUSED and entry["attempt"] != in_vain]
+    for refusal in refusals:
+        if refusal.get("lasting"):  # the loop can never be resumed
+            return refusal
 
-    Usually that is the newest plan or refusal. There are two exceptions:
-
-    - A `lasting` refusal, which says that the loop can never be resumed, wins over any plan.
-    - A refusal is ignored if zrun's state only gave way to the script's newer checkpoint (STATE_GAVE_WAY), and a later
-      attempt gave up passing that checkpoint to the script (OPTION_GIVEN_UP).
-    """
-    relevant = [entry for entry in entries if entry["event"] in {PLANNED, REFUSED}]
-    if attempts_giving_up := [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]:
-        # The state was refused only in favour of the script's save, which did not load.
-        attempts_giving_way = [
-            entry["attempt"]
-            for entry in entries
-            if entry["event"] == STATE_GAVE_WAY and entry["attempt"] < attempts_giving_up[-1]
-        ]
-        relevant = [
-            entry for entry in relevant if entry["event"] == PLANNED or entry["attempt"] not in attempts_giving_way[-1:]
-        ]
-
-    lasting = (entry for entry in relevant if entry.get("lasting"))
+    plans = [entry for entry in entries if entry["event"] == PLANNED]
     # Within one attempt, a plan follows a refusal of the earlier states.
-    newest = max(relevant, key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
-    return next(lasting, newest)
+    return max([*refusals, *plans], key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
+
+
+def _attempt_that_gave_way_in_vain(entries: Sequence[Entry]) -> int | None:
+    """Return the attempt that refused zrun's state only for the script's newer checkpoint, which then did not load."""
+    giving_up = [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]
+    if not giving_up:
+        return None
+    giving_way: list[int] = [entry["attempt"] for entry in entries if entry["event"] == STATE_GAVE_WAY]
+    earlier = [attempt for attempt in giving_way if attempt < giving_up[-1]]
+    return earlier[-1] if earlier else None
 
 
 def _find(file: str, line: int, name: str) -> tuple[syntax.SourceFile, ast.stmt]:

@@ -19,7 +19,8 @@ from zrun.capture.script.frames import Scope
 from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables import atoms, bulk
 from zrun.capture.variables.atoms import MISSING
-from zrun.capture.variables.views import UnseenError, Viewer
+from zrun.capture.variables.views.view import UnseenError
+from zrun.capture.variables.views.viewer import Viewer
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.components.optimizer import tensors_in
 from zrun.state.data.walker import CONTAINERS, Found, Walker

@@ -4,14 +4,13 @@ The loop can be saved only at the top of its body, the *safe point*, and reachin
 other savers, this one is first asked whether it is due.
 """
 
-import signal
 import time
 from collections.abc import Callable
-from typing import Final
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.saving.loop_state import LoopState
-from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.capture.saving.script_saves import ScriptSaves
+from zrun.core.ipc.heartbeat import StopKind
 from zrun.restart.saves.cadence import EverySeconds
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify import repeated_steps
@@ -26,11 +25,6 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
 
-_LOOK_EVERY_S: Final = 30.0
-_LATENESS: Final = 1.25
-_REPORT_S: Final = 2.0
-"""The script's next save is awaited for `_LATENESS` times its interval plus these seconds, as by the coordinator."""
-
 
 class LoopSaver(Saver, DiskPolicy):
     """Decides when the StateSaver, `_saver`, writes a snapshot or a checkpoint. Each step, on every rank:
@@ -40,15 +34,6 @@ class LoopSaver(Saver, DiskPolicy):
     3. Training ends the step with the overrides of Saver: `snapshot`, `save_requested` if a save was requested, and
        `save`. In a stop, it trains another step and calls `save` again for as long as `delays_stop` is true.
     4. Capture calls `depart`.
-
-    Before a checkpoint that nobody has requested, the StateSaver asks `wants_timed_save` or `has_room`, the overrides
-    of DiskPolicy.
-
-    A stop has up to three stages, because zrun may later refuse to resume from its state:
-
-    1. The state is saved.
-    2. Training goes on for a few steps, with which a resume will compare its own.
-    3. In a preemption, it also goes on until the script's own save, if that is due soon. The state is then saved again.
 
     `tracker` counts the script's own saves. `guard` catches every RefusalError that the ranks have agreed on.
     `on_first_state` is called when the first state has been taken.
@@ -61,7 +46,6 @@ class LoopSaver(Saver, DiskPolicy):
         self.on_first_state: Callable[[], object] | None = None
 
         self._rank = rank
-        self._tracker = tracker
         self._state = state
         self._verifier = verifier_of(rank)
         self._training = training_of(rank)
@@ -76,13 +60,9 @@ class LoopSaver(Saver, DiskPolicy):
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
         self._start_time_and_step = time.monotonic(), self._training.step
 
-        self._script_save_timer = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
-        self._seen_script_saves = 0
-        """How many saves the script had finished at the last look."""
+        self._script_saves = ScriptSaves(rank, tracker, self._ranks.broadcast_from_rank_zero)
         self._owes_snapshot = False
         """The script has saved, and the next safe point gets a snapshot, so that a restart need not use that save."""
-        self._awaits_save_until = 0.0
-        """During a preemption, the Unix time until which rank 0 waits for the script's next save. Otherwise 0."""
 
     def start(self, components: TrainState, training: str) -> None:
         """Join the Training's savers, after the StateSaver has adopted or restored the components. Collective."""
@@ -117,12 +97,9 @@ class LoopSaver(Saver, DiskPolicy):
         if self._snapshot_delay is not None and self._snapshot_delay.due(step):
             self._snapshot_delay = None
 
-        # This timer only paces the looks at the script's saves, and `saved()` starts its next interval.
-        if self._script_save_timer.due(step):
-            self._script_save_timer.saved()
-            script_saves = self._ranks.broadcast_from_rank_zero(self._tracker.finished_saves.count)
-            self._owes_snapshot |= script_saves > self._seen_script_saves and self._snapshot_delay is None
-            self._seen_script_saves = script_saves
+        if self._script_saves.timer.due(step):
+            has_saved = self._script_saves.look()
+            self._owes_snapshot |= has_saved and self._snapshot_delay is None
 
         is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
         return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
@@ -159,7 +136,7 @@ class LoopSaver(Saver, DiskPolicy):
         if reasons := self._ranks.problems(None if refusal is None else refusal.reason):
             raise RefusalError(next(iter(reasons.values())))
 
-    # As a Saver and a DiskPolicy
+    # As a Saver
 
     def snapshot(self, *, last: bool) -> None:
         if not self._has_arrived or self._training.stop_step is not None:
@@ -192,8 +169,14 @@ class LoopSaver(Saver, DiskPolicy):
             return SaveStatus.NOT_SAVED
         if not self._has_arrived:
             return SaveStatus.POSTPONED
-        if request is StopKind.STOP and not self._begin_save_for_stop():
-            return SaveStatus.NOT_SAVED
+        # A stop saves at its first step, and once more if it has waited for the script's own save.
+        if request is StopKind.STOP:
+            if self._training.stop_step is None:  # it is set after the first save
+                self._script_saves.begin_stop()
+            elif self._script_saves.awaited_save_has_come():
+                self._script_saves.end_wait()
+            else:
+                return SaveStatus.NOT_SAVED
 
         self._state.try_to_take()
         self.agree_on_refusal()
@@ -201,8 +184,19 @@ class LoopSaver(Saver, DiskPolicy):
         self._verifier.record_steps(after_checkpoint=True)
         return self._saver.save(request, last=False)
 
+    def delays_stop(self) -> bool:
+        """Return whether training goes on after the stop's first save."""
+        assert self._training.stop_step is not None
+        self._verifier.recorder.flush(wait=True)  # the Training may leave in any case
+        # A resume will compare its first steps with these.
+        if self._training.step < self._training.stop_step + repeated_steps.STEPS:
+            return True
+        return self._script_saves.is_waiting()
+
     def on_any_rank(self, own: bool) -> bool:
         return self._ranks.on_any_rank(own)
+
+    # As a DiskPolicy, which the StateSaver asks before a checkpoint that nobody has requested
 
     def wants_timed_save(self) -> bool:
         """Return whether the disk has room for a timed checkpoint. Collective."""
@@ -210,40 +204,3 @@ class LoopSaver(Saver, DiskPolicy):
 
     def has_room(self) -> bool:
         return not self._ranks.on_any_rank(self._sequence.cache.was_full)
-
-    # Stops
-
-    def _begin_save_for_stop(self) -> bool:
-        """Return whether this is the stop's first save, or the one that follows the script's. Collective."""
-        script_saves = self._tracker.finished_saves.count
-        # `stop_step` is set only after the stop's first save.
-        if self._training.stop_step is None:
-            self._seen_script_saves = script_saves
-            self._awaits_save_until = self._time_of_awaited_save()
-            return True
-        if self._ranks.broadcast_from_rank_zero(
-            bool(self._awaits_save_until) and script_saves > self._seen_script_saves
-        ):
-            self._awaits_save_until = 0.0
-            return True
-        return False
-
-    def _time_of_awaited_save(self) -> float:
-        """Return the Unix time by which the script's next save will have ended, or 0 if it is not worth waiting for."""
-        stops = self._training.stops
-        saves = self._tracker.finished_saves
-        request = self._rank.stop_request()
-        has_sigterm = request is not None and request.signal == signal.SIGTERM
-        if not (has_sigterm or self._rank.has_flag(Flag.TERM_SEEN)) or not saves.count or stops.script_handles_stop():
-            return 0.0
-        # `last_at` is monotonic, so the first three terms give the Unix time of the script's last save.
-        due_at = time.time() + saves.last_at - time.monotonic() + _LATENESS * saves.interval_s + _REPORT_S
-        return due_at if due_at <= stops.delay_limit() else 0.0
-
-    def delays_stop(self) -> bool:
-        """Return whether training goes on after the stop's first save, for stage 2 or 3."""
-        assert self._training.stop_step is not None
-        self._verifier.recorder.flush(wait=True)  # the Training may leave in any case
-        if self._training.step < self._training.stop_step + repeated_steps.STEPS:
-            return True
-        return bool(self._ranks.broadcast_from_rank_zero(time.time() < self._awaits_save_until))

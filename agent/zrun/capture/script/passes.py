@@ -18,26 +18,21 @@ import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import islice
-from types import CodeType, ModuleType
+from types import CodeType
 from typing import Any, Final
-
-from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import frames
+from zrun.capture.script.loader_settings import premises_of, rewind, stream_integers_of
+from zrun.capture.script.pass_replay import PassReader, replay_pass
 from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
-from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng
-from zrun.state.data.passes import length_of
-from zrun.state.data.walker import Walker, dict_of, set_attribute
-from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.watch.guard import Guard
-from zrun.watch.objects import digests
 from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
@@ -51,41 +46,26 @@ A WeakKeyDictionary would never drop an entry with persistent workers, because i
 pass -> loader -> iterator.
 """
 _CALLER_DEPTH: Final = 16
-_SETTINGS_DEPTH: Final = 3
 
 
-class _NoOtherLoaders(OtherLoaders):
-    """Keeps a reader from saving the workers of other loaders, which `Passes.state_of_idle` does."""
+class StandIns:
+    """Serves `count` batches, of which it has only the `recent` ones. Any further read gets the last again."""
 
-    def state_dict(self, training: Collection[Any]) -> dict[str, Any]:  # noqa: ARG002 - Passes saves them once
-        return {"named": {}, "unknown": []}
+    def __init__(self, count: int, recent: deque[Any]) -> None:
+        self.unserved = count
+        self.recent = recent
 
-
-class _Reader(EpochReader):
-    """Overrides EpochReader's two reports of a failed replay, to keep them in `difference` for the resume to judge."""
-
-    _order_class = RewoundOrder
-
-    def __init__(self, guard: Guard, loader: Any) -> None:
-        super().__init__(guard, loader, _NoOtherLoaders())
-        self.difference = ""
-
-    def _report_difference(self) -> None:
-        self.difference = "gives other batches than before"
-
-    def _report_other_order(self) -> None:
-        self.difference = "gives other batches than before, so it continues near its start"
+    def serve(self) -> Any:
+        batch = self.recent[0]
+        self.unserved = max(0, self.unserved - 1)
+        later_batches = len(self.recent) - 1
+        if later_batches > 0 and later_batches >= self.unserved:
+            self.recent.popleft()
+        return batch
 
 
 class LoopPass:
-    """One pass over a loader, from `iter(loader)` on. A new pass reads at once, and a restored one may serve first.
-
-    state      reader   recent    unserved   `next(iterator)` gives
-    serving    set      batches   above 0    a batch of `recent`
-    in place   set      1 batch   0          that batch again, until `end_serving`
-    reading    set      empty     0          the loader's next batch
-    ended      None     empty     0          StopIteration
-    """
+    """One pass over a loader, from `iter(loader)` on."""
 
     def __init__(self, reader: EpochReader, loader: Any) -> None:
         self.loader = loader
@@ -93,10 +73,10 @@ class LoopPass:
         """The pass's reader, or None once the pass has ended."""
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The random generators' states before the first batch. Without workers, that is when the sampler shuffles."""
-        self.counters = _stream_integers_of(loader)
+        self.counters = stream_integers_of(loader)
         """The integers of the loader's stream, as they were before the pass began."""
         self.premises: dict[str, Any] | None = None
-        """What the pass depends on, as it was after the first batch. See `_premises_of`."""
+        """The loader's settings after the first batch, which must not change during the pass."""
         self.callers: list[tuple[CodeType, int]] = []
         """The lines on the stack at its latest read."""
 
@@ -104,10 +84,8 @@ class LoopPass:
         """The index of the saved pass that it continues, or None for a new pass."""
         self.successor: Any = None
         """The iterator that does the reading, if a resume has had to create another."""
-        self.unserved = 0
-        """How many batches a restored pass has yet to serve."""
-        self.recent: deque[Any] = deque()
-        """The last batches to serve. The first of them also stands in for earlier ones."""
+        self.stand_ins: StandIns | None = None
+        """What a restored pass serves instead of reading, until `Passes.end_serving`."""
 
     @property
     def has_ended(self) -> bool:
@@ -115,94 +93,15 @@ class LoopPass:
 
     @property
     def is_in_place(self) -> bool:
-        return not self.unserved
+        return self.stand_ins is None or not self.stand_ins.unserved
 
     def is_read_at(self, code: CodeType, lines: range) -> bool:
         return any(caller is code and line in lines for caller, line in self.callers)
-
-    def serve(self) -> Any:
-        """Return the next batch of those that had been read, or the last again.
-
-        The oldest kept batch is repeated until only the others remain to be served. After a save at batch 40:
-
-            read       recent before it   gives
-            1 to 37    38, 39, 40         38, and keeps it
-            38         38, 39, 40         38, and drops it
-            39         39, 40             39, and drops it
-            40 and on  40                 40, and keeps it
-        """
-        self.unserved = max(0, self.unserved - 1)
-        return self.recent.popleft() if len(self.recent) > max(1, self.unserved) else self.recent[0]
 
 
 def pass_of(iterator: Any) -> LoopPass | None:
     loop_pass: LoopPass | None = vars(iterator).get(_ATTRIBUTE)
     return loop_pass
-
-
-def _premises_of(loader: Any) -> dict[str, Any]:
-    """Return the values that must not change during a pass, because a resume would begin it again with the new ones.
-
-    They are the samplers' contents and, if workers have copied the dataset, its settings. Each key describes its value
-    for the user: if that changes, `state_of` refuses with "training changes KEY".
-    """
-    name = type(loader.dataset).__name__
-    premises: dict[str, Any] = {}
-    premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
-    if loader.num_workers:
-        exemptions = Exemptions()
-        for path, value in _settings_of(loader.dataset, name):
-            if not exemptions.covers(path):
-                premises[f"{path} during an epoch, while the loader's workers have old copies"] = repr(value)
-    return premises
-
-
-def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterator[tuple[str, Any]]:
-    """Yield the numbers and words among the attributes of an object, and of the objects that it holds."""
-    for name, value in list(dict_of(owner).items()):
-        if name.startswith("_") or isinstance(value, (type, ModuleType)):
-            continue
-        if type(value) in digests.SCALARS:
-            yield f"{path}.{name}", value
-        elif depth > 1:
-            yield from _settings_of(value, f"{path}.{name}", depth - 1)
-
-
-def _samplers_of(loader: Any) -> list[Any]:
-    samplers = [loader.sampler, loader.batch_sampler]
-    for sampler in samplers:  # grows during the iteration
-        inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
-        samplers += [candidate for candidate in inner if all(candidate is not known for known in samplers)]
-    return samplers
-
-
-def _stream_integers_of(loader: Any) -> list[dict[str, int]]:
-    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
-    streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
-    return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
-
-
-def _rewind(loader: Any, counters: list[dict[str, int]]) -> None:
-    """Give a loader's stream the integers that it had before the saved pass began.
-
-    For a loader without a stream, `counters` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.
-    """
-    sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
-    for source, saved in zip(sources, counters, strict=False):
-        for name in saved.keys() & dict_of(source).keys():
-            set_attribute(source, name, saved[name])
-
-
-def _contents_of_sampler(loader: Any) -> list[Any]:
-    """Return fingerprints of the weights and lists in a loader's samplers."""
-    samplers = _samplers_of(loader)
-    values = (member for sampler in samplers for member in dict_of(sampler).values() if member is not loader.dataset)
-    walker = Walker()
-    return [
-        walker.fingerprint(member, nesting=1)
-        for member in values
-        if type(member) is list or digests.is_array(member) or (digests.is_dense(member) and member.is_cpu)
-    ]
 
 
 class Passes:
@@ -243,7 +142,7 @@ class Passes:
         is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
             with self._guard:
-                reader = _Reader(self._guard, loader)
+                reader = PassReader(self._guard, loader)
                 reader.begin_epoch()
                 loop_pass = LoopPass(reader, loader)
 
@@ -265,9 +164,9 @@ class Passes:
             self.before_read(iterator, loop_pass)
             # The callback may have replaced the iterator's pass with a restored one.
             loop_pass = pass_of(iterator) or loop_pass
-        if loop_pass.recent:
+        if loop_pass.stand_ins is not None and loop_pass.stand_ins.recent:
             self._note_read(loop_pass)
-            return loop_pass.serve()
+            return loop_pass.stand_ins.serve()
 
         source = iterator if loop_pass.successor is None else loop_pass.successor
         if loop_pass.reader is None or not self.is_on:
@@ -282,7 +181,7 @@ class Passes:
             raise
         if loop_pass.premises is None:
             with self._guard:
-                loop_pass.premises = _premises_of(loop_pass.loader)
+                loop_pass.premises = premises_of(loop_pass.loader)
         return batch
 
     def _note_read(self, loop_pass: LoopPass) -> None:
@@ -309,7 +208,7 @@ class Passes:
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
         if loop_pass.premises is not None:
-            for premise, value in _premises_of(loader).items():
+            for premise, value in premises_of(loader).items():
                 if value != loop_pass.premises.get(premise):
                     raise RefusalError(f"training changes {premise}")
         # The generators' states are converted to their stored form only at the pass's first save.
@@ -348,33 +247,18 @@ class Passes:
         """Continue the saved pass `number`, and return an iterator that reads from it.
 
         That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it first serves stand-ins
-        for the batches that had been read. After a save at batch 40, the EpochReader does this:
-
-        1. `prepare` restores the loader's workers. Its argument, an epoch, matters only for saves of old releases.
-        2. `begin_epoch` sets the random generators as they were before `iter(loader)`.
-        3. `replay` makes its first read from `_Replay`, which calls `iter(loader)` and sets the generators as they were
-           before batch 1, so that the sampler shuffles alike. With `by_index`, that read skips 37 batches unloaded, and
-           gives batch 38. A stream cannot skip, and is read again.
-        4. `replay` reads batches 39 and 40, each with the generators that were recorded before it, and compares batch
-           40 with the saved digest.
+        for the batches that had been read.
         """
         # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
-        _rewind(loader, state.get("counters", []))
+        rewind(loader, state.get("counters", []))
 
-        reader = _Reader(self._guard, loader)
+        reader = PassReader(self._guard, loader)
         loop_pass = LoopPass(reader, loader)
         self._is_restoring = True
         try:
-            reader.load_state_dict(state["reader"])
-            reader.prepare(0)
-            reader.begin_epoch()
-            replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
-            # To give up is to stop rereading a stream whose order has changed, which makes its epoch longer. That is
-            # not allowed if the loader has promised a length.
-            reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
-            successor = _begin_again(loader) if replay.iterator is None else replay.iterator
+            successor, recent = replay_pass(reader, loader, state)
         finally:
             self._is_restoring = False
 
@@ -385,11 +269,10 @@ class Passes:
             self.other_order = f"{name} {reader.difference}"
 
         loop_pass.first_read = state["first_read"]
-        loop_pass.premises = _premises_of(loader) if reader.batches else None
+        loop_pass.premises = premises_of(loader) if reader.batches else None
         loop_pass.restored = number
         if serves:
-            loop_pass.unserved = reader.batches
-            loop_pass.recent = replay.recent
+            loop_pass.stand_ins = StandIns(reader.batches, recent)
 
         if iterator is None:
             iterator = successor
@@ -402,39 +285,4 @@ class Passes:
 
     def end_serving(self) -> None:
         for loop_pass in self._live_passes.values():
-            loop_pass.unserved = 0
-            loop_pass.recent.clear()
-
-
-def _begin_again(loader: Any) -> Any:
-    """Begin a pass with the method that is hooked. A subclass's own `__iter__` may give only a part of a pass."""
-    return DataLoader.__iter__(loader)
-
-
-class _Replay(Iterator[Any]):
-    """The iterator through which an EpochReader returns to its saved batch. It keeps the last batches for serving.
-
-    Usually it calls `iter(loader)` only at its first read, because the reader's skipping is in force only then.
-
-    `is_reread` means that at most `RECORDED` batches were read. The reader then sets the generators even before the
-    first read. So `iter(loader)` is called at once, while they are still those of the pass's start.
-    """
-
-    RECORDED: Final = 2
-    """The reader records the generators before this many last reads: a prefetcher loads a batch one read early."""
-
-    def __init__(self, loader: Any, first_read: dict[str, Any] | None, *, is_reread: bool) -> None:
-        self.iterator: Any = None
-        self.recent: deque[Any] = deque(maxlen=self.RECORDED + 1)
-        self._loader = loader
-        self._first_read = first_read
-        if is_reread:  # nothing is skipped
-            self.iterator = _begin_again(loader)
-
-    def __next__(self) -> Any:
-        if self.iterator is None:
-            self.iterator = _begin_again(self._loader)
-            if self._first_read is not None:
-                rng.apply(self._first_read)
-        self.recent.append(next(self.iterator))
-        return self.recent[-1]
+            loop_pass.stand_ins = None

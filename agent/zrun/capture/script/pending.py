@@ -44,10 +44,7 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
 
 def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
     """Name a value that the statement has computed before its current call, and that may have changed since."""
-    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
-    # There is one position for every two bytes of code.
-    line, _, column, _ = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
-
+    call_start = _current_position(frame)
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
     # A plain variable counts only if an earlier line assigns it, or a function declares it global or nonlocal.
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
@@ -55,13 +52,24 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
 
     for node in _operands(root):
         # Only an operand that ends before the current call begins has been computed already.
-        if (syntax.last_line(node), node.end_col_offset or 0) > (line or 0, column or 0):
+        if (syntax.last_line(node), node.end_col_offset or 0) > call_start:
             continue
         if isinstance(node, ast.Call):
             return "the result of another call"
         if not isinstance(node, ast.Name) or node.id in assigned:
             return ast.unparse(node)
     return None
+
+
+def _current_position(frame: FrameType) -> tuple[int, int]:
+    """Return the line and the column at which the frame's current expression begins, or zeros if they are unknown."""
+    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
+    instruction = frame.f_lasti // 2  # each takes two bytes
+    position = next(islice(positions, instruction, None), None)
+    if position is None:
+        return 0, 0
+    line, _end_line, column, _end_column = position
+    return line or 0, column or 0
 
 
 def _operands(node: ast.AST) -> Iterator[ast.expr]:

@@ -1,0 +1,78 @@
+"""Reads the settings of a DataLoader's dataset and samplers that decide what a *pass* over it, or epoch, gives."""
+
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any, Final
+
+from torch.utils.data import IterableDataset
+
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.data.walker import Walker, dict_of, set_attribute
+from zrun.watch.objects import digests
+
+_SETTINGS_DEPTH: Final = 3
+
+
+def premises_of(loader: Any) -> dict[str, Any]:
+    """Return the values that must not change during a pass, because a resume would begin it again with the new ones.
+
+    They are the samplers' contents and, if workers have copied the dataset, its settings. Each key describes its value
+    for the user: if that changes, zrun refuses the loop with "training changes KEY".
+    """
+    name = type(loader.dataset).__name__
+    premises: dict[str, Any] = {}
+    premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
+    if loader.num_workers:
+        exemptions = Exemptions()
+        for path, value in _settings_of(loader.dataset, name):
+            if not exemptions.covers(path):
+                premises[f"{path} during an epoch, while the loader's workers have old copies"] = repr(value)
+    return premises
+
+
+def _contents_of_sampler(loader: Any) -> list[Any]:
+    """Return fingerprints of the weights and lists in a loader's samplers."""
+    samplers = _samplers_of(loader)
+    values = (member for sampler in samplers for member in dict_of(sampler).values() if member is not loader.dataset)
+    walker = Walker()
+    return [
+        walker.fingerprint(member, nesting=1)
+        for member in values
+        if type(member) is list or digests.is_array(member) or (digests.is_dense(member) and member.is_cpu)
+    ]
+
+
+def _samplers_of(loader: Any) -> list[Any]:
+    samplers = [loader.sampler, loader.batch_sampler]
+    for sampler in samplers:  # grows during the iteration
+        inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
+        samplers += [candidate for candidate in inner if all(candidate is not known for known in samplers)]
+    return samplers
+
+
+def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterator[tuple[str, Any]]:
+    """Yield the numbers and words among the attributes of an object, and of the objects that it holds."""
+    for name, value in list(dict_of(owner).items()):
+        if name.startswith("_") or isinstance(value, (type, ModuleType)):
+            continue
+        if type(value) in digests.SCALARS:
+            yield f"{path}.{name}", value
+        elif depth > 1:
+            yield from _settings_of(value, f"{path}.{name}", depth - 1)
+
+
+def stream_integers_of(loader: Any) -> list[dict[str, int]]:
+    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
+    streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
+    return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
+
+
+def rewind(loader: Any, counters: list[dict[str, int]]) -> None:
+    """Give a loader's stream the integers that it had before the saved pass began.
+
+    For a loader without a stream, `counters` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.
+    """
+    sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
+    for source, saved in zip(sources, counters, strict=False):
+        for name in saved.keys() & dict_of(source).keys():
+            set_attribute(source, name, saved[name])

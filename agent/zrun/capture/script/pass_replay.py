@@ -1,0 +1,90 @@
+"""Returns a *pass* over a DataLoader, or epoch, to its saved batch.
+
+An EpochReader does the work. While the job is healthy, it counts the batches and records the random generators. After a
+save at batch 40, it skips 37 batches without loading them, loads 38 to 40 again, and compares the last with its digest.
+A stream cannot skip, and is read again.
+"""
+
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+
+from torch.utils.data import DataLoader
+
+from zrun.state.components import rng
+from zrun.state.data.passes import length_of
+from zrun.state.loaders.epoch_order import RewoundOrder
+from zrun.state.loaders.loader_workers import OtherLoaders
+from zrun.state.loaders.reading import EpochReader
+from zrun.watch.guard import Guard
+
+
+class _NoOtherLoaders(OtherLoaders):
+    """Keeps a reader from saving the workers of other loaders, which are saved once for all passes."""
+
+    def state_dict(self, training: Collection[Any]) -> dict[str, Any]:  # noqa: ARG002 - an override
+        return {"named": {}, "unknown": []}
+
+
+class PassReader(EpochReader):
+    """Overrides EpochReader's two reports of a failed replay, to keep them in `difference` for the resume to judge."""
+
+    _order_class = RewoundOrder
+
+    def __init__(self, guard: Guard, loader: Any) -> None:
+        super().__init__(guard, loader, _NoOtherLoaders())
+        self.difference = ""
+
+    def _report_difference(self) -> None:
+        self.difference = "gives other batches than before"
+
+    def _report_other_order(self) -> None:
+        self.difference = "gives other batches than before, so it continues near its start"
+
+
+def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tuple[Any, deque[Any]]:
+    """Return a new iterator that stands after the saved batch, and the last few batches before that."""
+    reader.load_state_dict(state["reader"])
+    reader.prepare(0)  # restores the workers; the epoch's number matters only for saves of old releases
+    reader.begin_epoch()  # sets the random generators as they were before `iter(loader)`
+    replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
+    # To give up is to stop rereading a stream whose order has changed, which makes its epoch longer. That is
+    # not allowed if the loader has promised a length.
+    reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
+    iterator = _begin_again(loader) if replay.iterator is None else replay.iterator
+    return iterator, replay.recent
+
+
+def _begin_again(loader: Any) -> Any:
+    """Begin a pass with the method that is hooked. A subclass's own `__iter__` may give only a part of a pass."""
+    return DataLoader.__iter__(loader)
+
+
+class _Replay(Iterator[Any]):
+    """The iterator through which an EpochReader returns to its saved batch. It keeps the last batches.
+
+    Usually it calls `iter(loader)` only at its first read, because the reader's skipping is in force only then. It
+    then sets the generators as they were before batch 1, `first_read`, so that the sampler shuffles alike.
+
+    `is_reread` means that at most `RECORDED` batches were read. The reader then sets the generators even before the
+    first read. So `iter(loader)` is called at once, while they are still those of the pass's start.
+    """
+
+    RECORDED: Final = 2
+    """The reader records the generators before this many last reads: a prefetcher loads a batch one read early."""
+
+    def __init__(self, loader: Any, first_read: dict[str, Any] | None, *, is_reread: bool) -> None:
+        self.iterator: Any = None
+        self.recent: deque[Any] = deque(maxlen=self.RECORDED + 1)
+        self._loader = loader
+        self._first_read = first_read
+        if is_reread:  # nothing is skipped
+            self.iterator = _begin_again(loader)
+
+    def __next__(self) -> Any:
+        if self.iterator is None:
+            self.iterator = _begin_again(self._loader)
+            if self._first_read is not None:
+                rng.apply(self._first_read)
+        self.recent.append(next(self.iterator))
+        return self.recent[-1]
