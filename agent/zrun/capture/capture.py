@@ -69,9 +69,11 @@ class Capture:
     def __init__(self, rank: RankContext, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start) -> None:
         self.rank = rank
         self.tracker = tracker
+        """Follows the script's file operations and its own checkpoints."""
         self.logs = logs
         self.files = files
         self.passes = Passes(rank)
+        """Follows the iterators of DataLoaders."""
         self.reentry: Reentry | None = None
 
         self._start = start
@@ -83,7 +85,7 @@ class Capture:
         self._stage = _CaptureStage.SEARCHING
         self._search = NestSearch(rank, self.passes)
         self._captured: CapturedLoop | None = None
-        """None until the nest is known."""
+        """The nest, with the state and the saver that belong to it. It is None until the nest is known."""
         self._resume: Resume | None = None
         self._knows_of_debugger = False
 

@@ -54,7 +54,9 @@ class ReentryHost(Protocol):
 
     rank: RankContext
     tracker: Tracker
+    """Follows the script's file operations and its own checkpoints."""
     passes: Passes
+    """Follows the iterators of DataLoaders."""
     logs: Logs
     files: ChangedFiles
 
@@ -185,7 +187,7 @@ class Reentry:
     # Loading
 
     def _end_set_up(self) -> None:
-        # The tracker may have hidden earlier output from the set-up. All ranks must be past theirs before it returns.
+        # A barrier, because the tracker now moves back earlier attempts' output, which no rank's set-up may see.
         self._host.on_all_ranks(True)
         self._host.tracker.set_up_passed()
         self._host.files.protected.set_up_ended()
@@ -257,7 +259,7 @@ class Reentry:
         return None if self._step_skipper is None else self._step_skipper.feeders
 
     def _scopes(self, frame: FrameType) -> list[Scope]:
-        """Return the live variables of the script's frames, modules and classes, and those inside the header."""
+        """Return the variables of the script's frames, modules and classes, and those inside the header."""
         assert self._loaded is not None
         scopes = self._nest.scopes(frame, only_live=False)
         if self._step_skipper is not None:

@@ -45,7 +45,7 @@ def assemble(node: Node, items: list[Any]) -> Any:
             return tuple.__new__(find_class(module, class_name), items)  # type: ignore[arg-type]
         return MISSING
 
-    (base,) = items
+    (base,) = items  # the array or tensor that is viewed
     dtype, shape, strides, offset = node["shape"]
     if isinstance(base, torch.Tensor):
         return base.detach().numpy()

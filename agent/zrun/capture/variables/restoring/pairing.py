@@ -66,8 +66,9 @@ class Pairing:
         # The variables that the loops assign come last, since they may refer to other objects than when saved.
         late = []
         for scope in scopes:
-            if (index := self._scope_indexes.get(scope.name)) is None:
+            if scope.name not in self._scope_indexes:
                 continue
+            index = self._scope_indexes[scope.name]
             self.pairs[index] = Pair(scope, self._viewer.view(scope))
             for name, reference in self._nodes[index].get("members", {}).items():
                 pair = reference, scope.variables.get(name, MISSING)
