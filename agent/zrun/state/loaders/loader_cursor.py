@@ -327,7 +327,8 @@ class _RereadTimer:
             began_at = self._last_read_at or began_at
         self._last_read_at = now
         self._waited_s += now - began_at
-        return self._earlier_s + max([self._waited_s, *(busy_s or ())])
+        longest_s: float = max([self._waited_s, *(busy_s or ())])
+        return self._earlier_s + longest_s
 
 
 def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
