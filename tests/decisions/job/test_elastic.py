@@ -93,7 +93,7 @@ def test_a_job_whose_nodes_all_leave_is_preempted() -> None:
     play.given(heard("b", "idle", 1, stopped_at=70, leaving_in_s=25.0))
     job = play.done()
     assert job.state is JobState.PREEMPTED
-    assert "all nodes of the job are leaving (a, b)" in job.reason
+    assert job.reason == "all nodes of the job are leaving (a, b); all ranks stopped after step 70 and saved it"
 
 
 def test_a_lone_job_is_moved_after_its_lease_only_if_it_says_so() -> None:

@@ -35,7 +35,7 @@ from zrun.decisions.job.recovery.batch_quarantine import (
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
-from zrun.decisions.job.recovery.resume_point import describe_saves, own_checkpoint_step
+from zrun.decisions.job.recovery.resume_point import describe_final_save
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF
@@ -113,7 +113,7 @@ def advance_stopping(context: EventContext) -> None:
     if own_incident is not None and own_incident.verdict is not None:
         remarks.append(f"meanwhile {own_incident.headline}")
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
-    conclusion = Conclusion(stage, request.why, _describe_final_save(context, attempt), tuple(remarks))
+    conclusion = Conclusion(stage, request.why, describe_final_save(job, attempt), tuple(remarks))
 
     if job.stage is Stage.RENEWING:
         if own_incident is None:
@@ -256,29 +256,3 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
         key = strike_key(context.job, failure)
         strikes = context.job.spent.batch_strikes
         strikes[key] = strikes.get(key, 0) + 1
-
-
-def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
-    """Describe the checkpoint that a later launch will resume from."""
-    job = context.job
-    stop_steps = [
-        node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None
-    ]
-    late_nodes = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
-    failed_saves = [failure for failure in job.save_failures if failure["attempt"] == attempt.number]
-    if stop_steps and not late_nodes and not any(failure["step"] >= min(stop_steps) for failure in failed_saves):
-        return f"all ranks stopped after step {min(stop_steps)} and saved it"
-
-    saves = describe_saves(job)
-    if failed_saves:
-        return f"the last save failed ({failed_saves[-1]['error']}), {saves}"
-    if stop_steps:
-        return f"the ranks on {', '.join(late_nodes)} did not stop with the others at step {min(stop_steps)}, {saves}"
-    zrun_was_saving = (
-        attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
-    )
-    if own_checkpoint_step(job) is not None or (zrun_was_saving and job.script_save is not None):
-        return f"no final checkpoint was saved, {saves}"
-    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
-        return f"the script got SIG{job.pending_stop.signal}, and {saves}"
-    return saves

@@ -40,7 +40,7 @@ from zrun.decisions.job.membership.nodes import (
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
-from zrun.decisions.job.recovery.resume_point import describe_saves
+from zrun.decisions.job.recovery.resume_point import describe_final_save, describe_saves
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
@@ -96,7 +96,10 @@ def try_to_start(context: EventContext) -> None:
     cannot_restart = not placement.nodes and job.stage is Stage.RETRYING
     if cannot_restart and all(member.leaving_in_s is not None for member in members(job)):
         leaving = f"all nodes of the job are leaving ({', '.join(previous_nodes)})"
-        conclusion = Conclusion(Stage.PREEMPTED, leaving, describe_saves(job))
+        saves = describe_saves(job)
+        if job.policy >= Policy.V8 and job.current is not None and job.current.outcome == "stopped":
+            saves = describe_final_save(job, job.current)
+        conclusion = Conclusion(Stage.PREEMPTED, leaving, saves)
         # Before V8, the job ended here without writing its snapshot to disk.
         persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
         return

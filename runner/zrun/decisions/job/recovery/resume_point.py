@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.resume_point import Obstacle, ResumeKind
+from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.spec.job import JobSpec
@@ -249,3 +250,28 @@ def describe_saves(job: Job) -> str:
     text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"
     is_certain = point.source is ResumeKind.SCRIPT
     return text if is_certain else f"{text} if the script loads it, and otherwise all {attempt.reached}"
+
+
+def describe_final_save(job: Job, attempt: AttemptRecord) -> str:
+    """Say whether a stopped attempt has saved its last step, or else what a later launch will resume from."""
+    stop_steps = [
+        node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None
+    ]
+    late_nodes = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
+    failed_saves = [failure for failure in job.save_failures if failure["attempt"] == attempt.number]
+    if stop_steps and not late_nodes and not any(failure["step"] >= min(stop_steps) for failure in failed_saves):
+        return f"all ranks stopped after step {min(stop_steps)} and saved it"
+
+    saves = describe_saves(job)
+    if failed_saves:
+        return f"the last save failed ({failed_saves[-1]['error']}), {saves}"
+    if stop_steps:
+        return f"the ranks on {', '.join(late_nodes)} did not stop with the others at step {min(stop_steps)}, {saves}"
+    zrun_was_saving = (
+        attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
+    )
+    if own_checkpoint_step(job) is not None or (zrun_was_saving and job.script_save is not None):
+        return f"no final checkpoint was saved, {saves}"
+    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
+        return f"the script got SIG{job.pending_stop.signal}, and {saves}"
+    return saves
