@@ -208,8 +208,10 @@ EXACT = {
         alias, half, shared = torch.from_numpy(array), array[3:], multiprocessing.Value("i", 0)
         numbers, rates, per_weight = itertools.count(5), iter([0.5] * 30 + [0.25] * 10), {}
         history = [0] * 50_000
+        corpora = {"train": "a" * 70_000, "others": ["b" * 70_000, []]}
         """,
         after="""
+        corpora["others"][1].append(corpora["train"][step])
         slots.count += count(); window.append(loss.item()); seen.add(step % 7); Rows.scale *= 1.001
         groups[step % 3].append(np.float32(step)); half += generator.random(); shared.value += next(numbers)
         per_weight[model[0].weight] = per_weight.get(model[0].weight, 0) + next(rates); history[1001 + step] += 1

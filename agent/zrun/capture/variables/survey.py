@@ -226,6 +226,9 @@ class GraphSurvey(Walker):
         if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
             members |= {f"({key})": item for key, item in items}
             items = []
+
+        # The Walker also skips the strings in a container, although a long one is a node.
+        members |= {f"(text {position})": item for position, (_, item) in enumerate(items) if type(item) is str}
         if view.kind in _NOT_ENTERED:
             self._follow([(f"{entry.path}.{name}", member) for name, member in members.items()])
         else:
