@@ -1,7 +1,7 @@
 """Gives the script of an srun task the signals that Slurm would have given it without zrun.
 
 Depending on its configuration, Slurm signals every process of a step, or only each task's first one, which is now zrun.
-A script that has got a warning directly does not get it again (watch/rank/sigterm.py).
+A script that has got a warning directly does not get it again (watch/rank/held_warnings.py).
 
 A *warning* is a signal such as SIGUSR1 that announces the time limit. A script may handle it to save and requeue
 itself.

@@ -44,5 +44,3 @@ class ChangedFiles:
     def end(self) -> None:
         self.recorder.end()
         self.ahead.end()
-
-    # After a resume

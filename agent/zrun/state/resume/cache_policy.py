@@ -12,7 +12,7 @@ from zrun.state.saves.state_saver import DiskPolicy
 class CachePolicy(DiskPolicy):
     """Answers the StateSaver during one training.
 
-    `offset` turns the framework's step, which begins anew in each training, into the job's. `sequence` has the cache,
+    `offset` turns the framework's step, which restarts in each training, into the job's. `sequence` has the cache,
     and its `open()` returns the connection among the ranks.
     """
 

@@ -38,8 +38,9 @@ def select_checkpoint(
 
     """
     job = env.get(env.JOB)
-    listings = [own.candidates if job else [], requested.candidates if requested is not None else []]
-    own_steps, requested_steps = _from_rank_zero(consensus, listings)
+    own_listing = own.candidates if job else []
+    requested_listing = requested.candidates if requested is not None else []
+    own_steps, requested_steps = _from_rank_zero(consensus, [own_listing, requested_listing])
     of_this_job = _sealed_by_job(consensus, list(own_steps), job)
     candidates = [
         Candidate(path, step, Origin.JOB if path in of_this_job else Origin.OTHER)

@@ -117,7 +117,7 @@ class Snapshots:
         return self._share_of(state).bytes - sum(state.shards[index].bytes for index in omitted)
 
     def _share_of(self, state: CapturedState) -> SnapshotShare:
-        """Return this rank's share, which is reused until the ranks compare their replicas anew."""
+        """Return this rank's share, which is reused until the ranks compare their replicas again."""
         if self._share is None or self._share.replicas is not state.replicas:
             self._share = find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
         return self._share

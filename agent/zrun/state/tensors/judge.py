@@ -32,7 +32,7 @@ class Role(IntEnum):
 
 
 class Verdict(NamedTuple):
-    """What a rank is told about one of its shards. It arrives there as a JSON list."""
+    """The instruction to a rank for one of its shards. It arrives there as a JSON list."""
 
     role: Role
     equal: PackedRanks

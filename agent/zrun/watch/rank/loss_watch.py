@@ -1,6 +1,6 @@
 """Notices a loss that is NaN or infinite, and tells the agent without repeating itself. It does not import torch.
 
-A *streak* is a series of consecutive reported steps with such a loss. The agent is told:
+A *streak* is a series of consecutive reported steps with such a loss. The agent gets these reports:
 
     at once                    of the process's first streak
     after LASTING_STEPS        of every streak, so that one early overflow does not hide a later divergence

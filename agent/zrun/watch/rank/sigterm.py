@@ -232,7 +232,7 @@ def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | 
 def _passed_to_launch(rank: RankContext) -> bool:
     """Pass SIGTERM on to a job that the script has launched, and return whether there is one.
 
-    While a job runs below the script, that one has to end first (worker/command/host.py).
+    While a job runs below the script, that one has to end first (worker/command/launch_watch.py).
     """
     return rank.command is not None and rank.command.relay(signal.SIGTERM)
 

@@ -33,7 +33,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.command import task_folders
 from zrun.worker.command.launcher_hooks import accelerate, deepspeed, lightning, script_start, srun, torchrun
-from zrun.worker.command.launcher_hooks.common import install_hooks, run_and_exit, warn
+from zrun.worker.command.launcher_hooks.takeover import install_hooks, run_and_exit, warn
 
 
 def watch(workdir: str, arguments: list[str] | None = None) -> None:

@@ -1,6 +1,6 @@
 """Collects the values that a restart's set-up has set differently, and that the resume *overrides* with the saved.
 
-The user may have edited those on purpose, and is told about them. A value is named by its *path*, such as `main.lr`.
+The user may have edited those on purpose, so zrun reports them. A value is named by its *path*, such as `main.lr`.
 """
 
 from zrun.capture.variables import graph

@@ -18,7 +18,7 @@ _MAX_SAVES: Final = 3
 
 @dataclass(slots=True)
 class _Choice:
-    """What is kept from before one run of bad losses. The user is told to go back to the *safe* save."""
+    """What is kept from before one run of bad losses. zrun advises going back to the *safe* save."""
 
     unpreserved_files: set[Path]
     safe_step: int = 0

@@ -13,7 +13,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.watch.guard import Guard
 from zrun.worker.command import stand_in
-from zrun.worker.command.launcher_hooks.common import install_hooks, warn
+from zrun.worker.command.launcher_hooks.takeover import install_hooks, warn
 
 
 def hook(hooks: Patches) -> None:

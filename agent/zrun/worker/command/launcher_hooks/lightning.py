@@ -15,7 +15,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.watch.guard import Guard
 from zrun.worker.command.earlier_launches import may_resume_launch
 from zrun.worker.command.launcher_hooks import script_start
-from zrun.worker.command.launcher_hooks.common import warn
+from zrun.worker.command.launcher_hooks.takeover import warn
 
 if TYPE_CHECKING:
     from zrun.worker.spawned.lightning import OwnRanks

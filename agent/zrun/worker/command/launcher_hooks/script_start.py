@@ -14,7 +14,7 @@ from typing import NamedTuple
 from zrun.core import env
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.worker.command import stand_in
-from zrun.worker.command.launcher_hooks.common import TORCHRUNS_DEFAULTS
+from zrun.worker.command.launcher_hooks.takeover import TORCHRUNS_DEFAULTS
 
 
 class ScriptStart(NamedTuple):

@@ -17,7 +17,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import armed_rank
 from zrun.worker.command import task_folders, tasks
 from zrun.worker.command.launcher_hooks import lightning, script_start
-from zrun.worker.command.launcher_hooks.common import warn
+from zrun.worker.command.launcher_hooks.takeover import warn
 from zrun.worker.startup import open_files
 
 _TASK_PID: Final = os.getpid()
