@@ -106,8 +106,10 @@ class AttributeState:
 
     def _start_hooks_ran(self, saves: SaveRule) -> None:
         built = self._restoration.built if self._restoration is not None else set()
-        self._saver.take_baseline(saves, by_hook=True, built_by_restore=built)
-        self.unsavable_reason = self._unsavable.reason_to_give_up
+        try:
+            self._saver.take_baseline(saves, by_hook=True, built_by_restore=built)
+        finally:
+            self.unsavable_reason = self._unsavable.reason_to_give_up
 
     def step_ended(self) -> None:
         """After the first step only, compare the hooks with those at the save, and record what was restored."""
@@ -134,8 +136,10 @@ class AttributeState:
     # Saving
 
     def state_dict(self) -> dict[str, Any]:
-        state = self._saver.make_records(self._outlines)
-        self.unsavable_reason = self._unsavable.reason_to_give_up
+        try:
+            state = self._saver.make_records(self._outlines)
+        finally:
+            self.unsavable_reason = self._unsavable.reason_to_give_up
         if self.unsavable_reason is not None and self._has_begun_epoch:
             raise CheckpointError(self.unsavable_reason)
         hooks = hook_counts.count_hooks(self._finder)
