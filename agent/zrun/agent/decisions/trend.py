@@ -36,7 +36,10 @@ class Trend(NamedTuple):
     room_per_s: float
     """How fast the room has shrunk. It is lower if the growth costs nothing, like mapping pages that exist anyway."""
     first_room: float
-    """The room at the beginning, less the highest peak above the trend, which is expected to recur."""
+    """The room that the growth could take at the beginning, given that peaks of use will recur.
+
+    If 80 GB were free, and each evaluation briefly uses 15 GB on top of the trend, this is 65 GB.
+    """
 
     @property
     def lasted_s(self) -> float:
@@ -116,7 +119,9 @@ class Track:
         # Compare the most room in the first part with the most room in the last part.
         room_lost = max(self.room[first : bounds[1]]) - max(self.room[bounds[-2] : last + 1])
         room_per_s = room_lost / len(rises) / part_s
+
         # Adding the growth so far to a point's room gives the room that it would have had at the window's beginning.
+        # The rate is `per_s`, and not `room_per_s`, because `first_room` is compared with `Trend.taken`.
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
         first_room = min(self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2]))
         return Trend(
@@ -134,6 +139,7 @@ class Track:
         now = self.times[-1]
         merged = Track()
         for at, step, used, room in zip(self.times, self.steps, self.used, self.room, strict=True):
+            # `at` is only where this point begins. Half of the allowed span is left for what it covers already.
             if merged.times and at - merged.times[-1] < (now - at) / _RESOLUTION / 2:
                 merged.used[-1] = min(merged.used[-1], used)
                 merged.room[-1] = min(merged.room[-1], room)

@@ -84,7 +84,7 @@ class LaunchConfig:
 
     @property
     def warm(self) -> bool:
-        """Whether all nodes start from standbys, and not with torchrun. The first case that applies decides:
+        """Whether the start is warm, which rules torchrun out on all nodes. The first case that applies decides:
 
         - A command that runs once per node needs nothing of torchrun, and srun's tasks must not get its variables: yes.
         - After an OOM, the job is to run as it would under torchrun: no.
@@ -101,6 +101,7 @@ class LaunchConfig:
 
     @property
     def may_use_standbys(self) -> bool:
+        """A job's only node need not agree with others, so it can use its standbys even if the start is not warm."""
         return self.warm or (self.plan.nnodes == 1 and not self.plan.after_oom)
 
     @property
@@ -144,7 +145,7 @@ class RankLauncher:
         """The `_standby_key` or `_spare_key` of the present standbys."""
         self._ready: dict[int, int] = {}
         self._importing: dict[int, int] = {}
-        """Like `_ready`, this maps ranks to their standbys' pids."""
+        """The standbys' pids by rank, ready or not. `_ready` has those that have finished their imports."""
         self._has_head_start = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
 
@@ -352,7 +353,6 @@ class RankLauncher:
         launch = self._launch
         if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, faulty_package)
-        # If a preloaded package was the cause, a replacement that preloads nothing will work.
         if not (launch.warm or faulty_package):
             self._start_torchrun(shim, launch)
             return None
@@ -360,6 +360,7 @@ class RankLauncher:
         self._tries_left -= 1
         if self._tries_left <= 0:
             return self._refuse(launch, f"rank {rank}: {faulty_package or message['why']}")
+        # The replacement preloads nothing, so a faulty package cannot end it too.
         self._spawn_standbys(shim, launch, [rank], WANTED, NO_PRELOAD)
         return None
 

@@ -1,4 +1,10 @@
-"""Reads the settings of a DataLoader's dataset and samplers that decide what a *pass* over it, or epoch, gives."""
+"""Reads the settings of a DataLoader's dataset and samplers that decide what a *pass* over it, or epoch, gives.
+
+A resume begins the interrupted pass again, and must get the same batches. That takes two things:
+
+- The *premises*, such as a sampler's weights, have not changed since the pass began (`premises_of`).
+- A stream's counters are set back to what they were before the pass (`stream_integers_of`, then `rewind`).
+"""
 
 from collections.abc import Iterator
 from types import ModuleType
@@ -43,6 +49,10 @@ def _contents_of_sampler(loader: Any) -> list[Any]:
 
 
 def _samplers_of(loader: Any) -> list[Any]:
+    """Return the loader's samplers, followed by those that they wrap, at any depth.
+
+    None stands for an absent sampler. It stays in the list, because `rewind` matches old saves to it by position.
+    """
     samplers = [loader.sampler, loader.batch_sampler]
     for sampler in samplers:  # grows during the iteration
         inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
@@ -62,7 +72,10 @@ def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterato
 
 
 def stream_integers_of(loader: Any) -> list[dict[str, int]]:
-    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that."""
+    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that.
+
+    For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list; see `rewind`.
+    """
     streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
     return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
 

@@ -94,8 +94,9 @@ class FetcherReplay:
         if self._can_skip_by_index() and batches > _ALWAYS_REREAD:
             self._reader.replay(self._lazy_batches(), by_index=True)
         else:
-            # The reader may give up on a stream that has another order now. If it does so after 10 of 100 batches, the
-            # stream lasts 90 batches longer, which must not lengthen the training.
+            # If a stream has another order now, rereading cannot find the saved batch. The reader may then give up:
+            # it stops at, say, batch 10 of 100, and counts that as batch 100. The stream thus lasts 90 batches longer,
+            # which is acceptable only if its end does not decide when the training ends.
             self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
 
     def _can_skip_by_index(self) -> bool:
@@ -118,8 +119,10 @@ class FetcherReplay:
     def _batches(self) -> Iterator[Any]:
         """Start the epoch now, and return its batches without their indices."""
         fetcher = iter(self._fetcher)
+        # A sampler may shuffle only at the epoch's first read, so that read needs the generators that it had before.
+        # If `seek` has passed over batches, the next read is not the first.
         if self._target.generators_at_first_read is not None and not self._reader.batches:
-            rng.apply(self._target.generators_at_first_read)  # a sampler may shuffle only at that read
+            rng.apply(self._target.generators_at_first_read)
         # A `for` loop over the fetcher would call `iter` again, and so start the epoch twice. Hence `map(next, ...)`.
         return (batch for batch, *_ in map(next, repeat(fetcher)))
 

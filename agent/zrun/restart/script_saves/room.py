@@ -1,7 +1,8 @@
 """Gives the script the disk space that zrun holds, when one of the script's writes has failed for lack of it.
 
 Free space cannot be checked beforehand, because file systems do not show their quotas. What zrun holds may be the only
-copy of the training, so it goes only if an errno or a probe shows that its own file system is full.
+copy of the training, so it goes only if an errno or a probe shows that its own file system is full. A *probe*
+writes a temporary file to get an errno, since torch and NumPy report their failed writes without one.
 """
 
 import gc
@@ -21,10 +22,11 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class SpaceHolder:
-    """`free` deletes what zrun holds in `directory`, after which it takes no space there while the disk is full."""
+    """A part of zrun that keeps files in `directory`, such as its cache of checkpoints."""
 
     directory: Path
     free: Callable[[], None]
+    """Deletes the files. The holder then keeps from refilling the disk until there is room."""
 
 
 holders: list[SpaceHolder] = []
@@ -33,7 +35,11 @@ holders: list[SpaceHolder] = []
 def make_room(error: BaseException | None, target: object = None) -> bool:
     """If the script's `error` comes from a full disk, free what zrun holds there. Return whether to write again.
 
-    `target` is the path that the script was writing, if the caller knows it.
+    `target` is the path that the script was writing, if the caller knows it. The outcomes are:
+
+        another kind of error, or no holder on that disk   False
+        a holder's disk is full                            True, after freeing its space
+        a holder's disk has room by now                    True, since another rank may just have freed space
     """
     rank = current_rank()
     if error is None or rank.child:
@@ -43,10 +49,11 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
         if write is None:
             return False
         affected_holders = [holder for holder in holders if _is_concerned(holder.directory, write)]
-        if write.is_full or write.file is None:
+        if write.is_full or write.file is None:  # without a file, a probe has found these holders' disks full
             for holder in affected_holders:
                 holder.free()
-        elif affected_holders and target is not None:  # another rank may have made room just before the probe
+        elif affected_holders and target is not None:
+            # A caller without a `target` may only want the space freed, so no second call is announced for it.
             rank.warn(f"writing {write.file} has failed although its disk has room, so zrun calls the save once more")
         return bool(affected_holders)
     return False

@@ -4,7 +4,17 @@ What stays unchanged, such as a vocabulary or a large frozen model, is left to t
 the attribute's *fingerprint*, which is compared with a *baseline* from before the first step.
 
 The `finder` lists the attributes by paths such as `callback.count`, and one such listing is a *survey*. *Start hooks*
-are the callbacks for the start of training and of an epoch. They run again after a restart.
+are the callbacks for the start of training and of an epoch. They run again after a restart. The *set-up* is what
+the script does before them.
+
+An attribute is saved even without a change if a restart might give it another value:
+
+    it has a state_dict(), or is a random generator    always
+    the caller's SaveRule selects it                   if it can be serialized
+    its value comes from the framework's checkpoint    if it can be serialized
+
+The last case arises if this process has resumed from Trainer's or Lightning's own checkpoint. A later resume from
+zrun's state does not load that one again.
 """
 
 from collections.abc import Callable, Collection
@@ -51,9 +61,13 @@ class AttributeSaver:
         return self._set_up_objects.get(path) is not type(value)
 
     def take_baseline(
-        self, saves: SaveRule, *, by_hook: bool, built_by_restore: Collection[str] = ()
+        self, save_rule: SaveRule, *, by_hook: bool, built_by_restore: Collection[str] = ()
     ) -> AttributeSurvey:
-        """Fingerprint the values that are new since the last call. `by_hook` says that start hooks have set them."""
+        """Fingerprint the values that are new since the last call. Choose those to save even without a change.
+
+        `by_hook` says that start hooks have set them. `built_by_restore` has the paths of the objects that a resume has
+        rebuilt from their records. They exist already, but remain late: the next restart will lack them again.
+        """
         survey = self._finder.find(lambda path, _: path in built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
             if path not in built_by_restore:
@@ -69,7 +83,7 @@ class AttributeSaver:
             leaves = values_in(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
             tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
             was_loaded = path in self._loaded.paths
-            wanted = saves(path, tensors) or was_loaded or self._loaded.is_derived(entry, fingerprint)
+            wanted = save_rule(path, tensors) or was_loaded or self._loaded.is_derived(entry, fingerprint)
             if saves_state_dict(survey, entry) or is_generator(value):
                 self.paths_to_save.add(path)
             elif wanted or by_hook or entry.key in self._finder.loaded:
@@ -97,7 +111,15 @@ class AttributeSaver:
         return is_mentioned and not callable(entry.value) and not self._finder.is_owner(entry.value)
 
     def make_records(self, outlines: dict[str, Any]) -> dict[str, Any]:
-        """Return what to store, by path. The `outlines` of the first values are stored along with it."""
+        """Return what to store, by path. records.py lists all forms of a record.
+
+            a counter that has changed       {"tensors": 70, "outline": ...}
+            changed, but cannot be saved     {"omitted": "the reason", "set_up": False}
+            unchanged, in `left_to_hooks`    {"omitted": ""}, so that a resume checks that the hook creates it again
+            a vocabulary that is unchanged   no record
+
+        `outlines` describes the values that the set-up has made. A resume compares them to notice an edited script.
+        """
         records: dict[str, Any] = {}
         addresses_in_state_dicts: set[int] = set()
         survey = self._finder.find(self.is_late)

@@ -3,7 +3,9 @@
 The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
 
 zrun holds memory for two uses: snapshots, and the *staging* buffers from which checkpoints are written. It also leaves
-room for the script's own saves, which may gather the whole state on one host.
+room for the script's own saves, which may gather the whole state on one host. That room is the *save reserve*.
+
+A host normally runs one node of the job. If it runs several, each counts an equal part of its free memory.
 """
 
 from collections.abc import Collection
@@ -41,13 +43,13 @@ def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     What they have `allocated` for it counts as free, so that the answer does not depend on who asks first.
     """
     nodes = nodes_on_host()
-    own = int(MAX_SHARE * (free_memory() // nodes + allocated))
-    if not _heartbeats or (limit := _heartbeats[0].memory_limit(use)) is None:
-        return own
+    own_limit = int(MAX_SHARE * (free_memory() // nodes + allocated))
+    if not _heartbeats or (agent_limit := _heartbeats[0].memory_limit(use)) is None:
+        return own_limit
     # The agent may not yet know how much the script's saves need. What it has left too little comes off the limit.
     room = _heartbeats[0].memory_limit(RankMemory.CONSOLIDATED)
     missing = 0 if room is None else max(0, _state_bytes - room)
-    return max(0, min(own, limit - missing // nodes))
+    return max(0, min(own_limit, agent_limit - missing // nodes))
 
 
 def describe_remedy(missing: int) -> str:

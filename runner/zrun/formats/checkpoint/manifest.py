@@ -209,9 +209,12 @@ class Manifest:
             raise CheckpointError(f"not a manifest: {type(error).__name__}: {error}") from error
 
     def with_chunks(self, index_of: Callable[[ShardFile], FileIndex | None]) -> "Manifest":
-        """List every chunk, except those of files for which `index_of` returns None. Raises CheckpointError."""
+        """List every chunk, except those of files for which `index_of` returns None. Raises CheckpointError.
+
+        The catalog says which rank has each piece of a tensor, and the index of that rank's file where its bytes are.
+        """
         if (catalog := self.catalog) is None:
-            return self
+            return self  # LISTING_FORMAT has its chunks already
         indexes = {shard.rank: (shard.path, index_of(shard)) for shard in self.files}
         pieces_by_layout = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
         tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
@@ -306,6 +309,9 @@ def _field_names(kind: type) -> tuple[str, ...]:
 
 def _drop_tensors(text: str) -> str:
     """Cut the content of `tensors` out of a manifest's text, so that it need not be parsed.
+
+        before   ...,"tensors":{"bias":{...,"chunks":[...]}},"values":...
+        after    ...,"tensors":{},"values":...
 
     Only LISTING_FORMAT has any. The searched texts cannot occur inside a JSON string, whose quotes are escaped.
     """
@@ -501,7 +507,7 @@ def parse_step(name: str) -> int | None:
 
 
 def newest_step(place: StoragePath, job: str | None = None) -> int | None:
-    """Like `newest_complete`, but return None on a read error."""
+    """Return the step that `newest_complete` finds, for callers to whom unreadable storage means no checkpoint."""
     try:
         return newest_complete(place, job)
     except OSError:

@@ -195,10 +195,10 @@ def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_
 
     With `keeps_place`, the run does not become the newest, which is the one that a plain `zrun stop` means.
     """
-    # The host is the job that runs the command above this launch, if there is one.
-    host = observer.host.job if observer.host else ""
-    if not keeps_place or not any((entry.job, entry.host) == (folder.job, host) for entry in registry.known()):
-        registry.register(folder.job, spec.name, folder.root, host=host)
+    # The parent is the job that runs the command above this launch, if there is one. The registry calls it `host`.
+    parent_job = observer.host.job if observer.host else ""
+    if not keeps_place or not any((entry.job, entry.host) == (folder.job, parent_job) for entry in registry.known()):
+        registry.register(folder.job, spec.name, folder.root, host=parent_job)
     observer.uses(folder)
 
 
@@ -270,16 +270,17 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
 
 
 def make_starter(
-    folder: RunFolder, begun: Callable[[], None], host: RunFolder | None = None
+    folder: RunFolder, begun: Callable[[], None], parent_run: RunFolder | None = None
 ) -> Callable[[], StartedSupervisor]:
     """Return a function that starts the supervisor.
 
     `begun` is called once the supervisor holds its lock, at which point other launches see the run as live.
+    `parent_run` is the run whose command has made this launch, if any.
     """
 
     def start() -> StartedSupervisor:
         try:
-            supervisor = start_supervisor(folder, host)
+            supervisor = start_supervisor(folder, parent_run)
             deadline = time.monotonic() + _LOCK_TIMEOUT_S
             while not is_supervised(folder) and supervisor.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.02)
