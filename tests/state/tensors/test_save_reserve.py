@@ -43,7 +43,7 @@ def test_replicas_count_once():
 )
 def test_sharded_saves_are_the_remedy_only_where_they_free_enough(monkeypatch, saves_shards, ranks, missing, helps):
     monkeypatch.setattr(allowance, "_heartbeats", [])
-    monkeypatch.setattr(allowance, "_state_bytes", 0)
+    monkeypatch.setattr(allowance, "_save_reserve_bytes", 0)
     monkeypatch.setattr(allowance, "_gathered_bytes", 0)
     monkeypatch.setattr(allowance, "_saves_shards", saves_shards)
     allowance.report_state(StateSizes(whole=800, weights=100, of_rank=100), ranks)

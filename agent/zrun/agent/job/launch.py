@@ -220,7 +220,7 @@ class Launcher:
         environment = self.environment(plan, paths)
         launch = LaunchConfig(job.spec, plan, paths, environment, ranks=ranks, port=port, shadowed=shadowed)
         # A warm start may still change its port, so the other nodes learn it only once the shim has bound it.
-        job.feed(e.Launched(ranks, 0 if launch.warm else launch.advertised_port))
+        job.feed(e.Launched(ranks, 0 if launch.must_use_standbys else launch.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         method = self.ranks.start(job.shim, launch)
         job.log.info("starting ranks", attempt=plan.attempt, launcher=method)

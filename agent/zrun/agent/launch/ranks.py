@@ -83,7 +83,7 @@ class LaunchConfig:
     """Whether the working directory has a file named like a standard module."""
 
     @property
-    def warm(self) -> bool:
+    def must_use_standbys(self) -> bool:
         """Whether the start is warm, which rules torchrun out on all nodes. The first case that applies decides:
 
         - A command that runs once per node needs nothing of torchrun, and srun's tasks must not get its variables: yes.
@@ -102,7 +102,7 @@ class LaunchConfig:
     @property
     def may_use_standbys(self) -> bool:
         """A job's only node need not agree with others, so it can use its standbys even if the start is not warm."""
-        return self.warm or (self.plan.nnodes == 1 and not self.plan.after_oom)
+        return self.must_use_standbys or (self.plan.nnodes == 1 and not self.plan.after_oom)
 
     @property
     def advertised_port(self) -> int:
@@ -118,7 +118,7 @@ class RankLauncher:
 
     The shim owns the processes. This class sends it requests, and gets the answers in `handle_message`:
 
-    1. `shim.standby` starts a process. "standby-started" enters it in `_importing`.
+    1. `shim.standby` starts a process. "standby-started" enters it in `_started`.
     2. "standby-ready" enters it in `_ready` too. At any time, "standby-gone" removes it from both.
     3. `shim.activate` opens the store's port, and turns all standbys into ranks or none. This class forgets them. The
        answer is "activated", or "not-activated", for example if the port is taken.
@@ -144,7 +144,7 @@ class RankLauncher:
         self._made_for: tuple[object, ...] | None = None
         """The `_standby_key` or `_spare_key` of the present standbys."""
         self._ready: dict[int, int] = {}
-        self._importing: dict[int, int] = {}
+        self._started: dict[int, int] = {}
         """The standbys' pids by rank, ready or not. `_ready` has those that have finished their imports."""
         self._has_head_start = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
@@ -162,7 +162,7 @@ class RankLauncher:
     @property
     def pids(self) -> list[int]:
         """The pids of all standbys, ready or not."""
-        return [*(self._importing | self._ready).values()]
+        return [*(self._started | self._ready).values()]
 
     def standby_bytes(self) -> list[int]:
         """Return the resident memory of each ready standby."""
@@ -187,7 +187,7 @@ class RankLauncher:
                 self._hurry_standbys(shim)
                 return "standbys, once they are ready"
 
-        if launch.warm:
+        if launch.must_use_standbys:
             self._replace_standbys(shim, launch)
             return "standbys, once they are ready"
         self._start_torchrun(shim, launch)
@@ -284,7 +284,7 @@ class RankLauncher:
         """Forget all standbys, after they were dropped or their shim died."""
         self._made_for = None
         self._ready = {}
-        self._importing = {}
+        self._started = {}
         self._has_head_start = False
         self._launch_waits = False
 
@@ -294,7 +294,7 @@ class RankLauncher:
         """Handle a shim message about standbys and return the resulting event, if any. Raises OSError, LaunchError."""
         match message["said"]:
             case "standby-started":
-                self._importing[message["rank"]] = message["pid"]
+                self._started[message["rank"]] = message["pid"]
                 return None
             case "standby-ready":
                 return self._on_standby_ready(shim, message["rank"], message["pid"])
@@ -319,7 +319,7 @@ class RankLauncher:
     def _on_activated(self) -> e.NodeEvent | None:
         """The store is now listening, so the other nodes may learn its port."""
         launch = self._launch
-        if launch is not None and launch.warm and launch.advertised_port:
+        if launch is not None and launch.must_use_standbys and launch.advertised_port:
             return launch.launched()
         return None
 
@@ -331,7 +331,7 @@ class RankLauncher:
 
         if launch.plan.node_rank == 0:
             launch = replace(launch, port=torchrun.store_port(launch.spec, self._warn))
-        if not launch.warm:
+        if not launch.must_use_standbys:
             self._start_torchrun(shim, launch)
             return None
 
@@ -346,14 +346,14 @@ class RankLauncher:
         rank = message["rank"]
         faulty_package = message["left_out"]
         self._ready.pop(rank, None)
-        self._importing.pop(rank, None)
+        self._started.pop(rank, None)
         if faulty_package:
             self._post(partial(self._exclude_package, faulty_package))
 
         launch = self._launch
         if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, faulty_package)
-        if not (launch.warm or faulty_package):
+        if not (launch.must_use_standbys or faulty_package):
             self._start_torchrun(shim, launch)
             return None
 

@@ -26,13 +26,14 @@ def premises_of(loader: Any) -> dict[str, Any]:
     for the user: if that changes, zrun refuses the loop with "training changes KEY".
     """
     name = type(loader.dataset).__name__
-    premises: dict[str, Any] = {}
-    premises[f"the sampler of {name}, which has drawn this epoch's order already"] = _contents_of_sampler(loader)
+    description = f"the sampler of {name}, which has drawn this epoch's order already"
+    premises: dict[str, Any] = {description: _contents_of_sampler(loader)}
     if loader.num_workers:
         exemptions = Exemptions()
         for path, value in _settings_of(loader.dataset, name):
             if not exemptions.covers(path):
-                premises[f"{path} during an epoch, while the loader's workers have old copies"] = repr(value)
+                description = f"{path} during an epoch, while the loader's workers have old copies"
+                premises[description] = repr(value)
     return premises
 
 
@@ -54,9 +55,13 @@ def _samplers_of(loader: Any) -> list[Any]:
     None stands for an absent sampler. It stays in the list, because `rewind` matches old saves to it by position.
     """
     samplers = [loader.sampler, loader.batch_sampler]
-    for sampler in samplers:  # grows during the iteration
-        inner = (dict_of(sampler).get(name) for name in ("sampler", "batch_sampler"))
-        samplers += [candidate for candidate in inner if all(candidate is not known for known in samplers)]
+    unvisited = list(samplers)
+    while unvisited:
+        attributes = dict_of(unvisited.pop(0))
+        wrapped = [attributes.get("sampler"), attributes.get("batch_sampler")]
+        new_samplers = [sampler for sampler in wrapped if all(sampler is not known for known in samplers)]
+        samplers += new_samplers
+        unvisited += new_samplers
     return samplers
 
 
@@ -76,8 +81,9 @@ def stream_integers_of(loader: Any) -> list[dict[str, int]]:
 
     For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list; see `rewind`.
     """
-    streams = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else []
-    return [{name: value for name, value in dict_of(stream).items() if type(value) is int} for stream in streams]
+    if not isinstance(loader.dataset, IterableDataset):
+        return []
+    return [{name: value for name, value in dict_of(loader.dataset).items() if type(value) is int}]
 
 
 def rewind(loader: Any, counters: list[dict[str, int]]) -> None:

@@ -44,9 +44,8 @@ class ReplayTarget:
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> "ReplayTarget":
         """Read what `DataPosition.state_dict` has returned, in any release."""
-        if "validation_workers" in state:  # the reader now saves these itself
-            running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
-            state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
+        if "validation_workers" in state:
+            _upgrade_validation_workers(state)
         return cls(state["reader"], state["at_first_read"], state["fetched"], state.get("own"))
 
     def move_to(self, batches: int) -> None:
@@ -54,6 +53,15 @@ class ReplayTarget:
         self.moved_to = batches
         self.fetcher_counters = None
         self.legacy_loader_states = None
+
+
+def _upgrade_validation_workers(state: dict[str, Any]) -> None:
+    """Copy an earlier release's record of the validation loaders into the reader's state, where OtherLoaders reads it.
+
+    That record has one flag per loader: [False, True] says that only the loader now named "1" had running workers.
+    """
+    running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
+    state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
 
 
 class FetcherReplay:

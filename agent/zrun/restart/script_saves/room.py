@@ -48,7 +48,7 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
         write = failed_writes.examine(with_causes(error), target)  # also for the error report
         if write is None:
             return False
-        affected_holders = [holder for holder in holders if _is_concerned(holder.directory, write)]
+        affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, write)]
         if write.is_full or write.file is None:  # without a file, a probe has found these holders' disks full
             for holder in affected_holders:
                 holder.free()
@@ -78,7 +78,7 @@ def retrying(write: Callable[[], _T], target: object = None) -> _T:
         raise
 
 
-def _is_concerned(directory: Path, write: FailedWrite) -> bool:
+def _is_on_failed_disk(directory: Path, write: FailedWrite) -> bool:
     """Whether the write has failed on the file system of `directory`. Without its file, only a probe can tell."""
     if write.file is None:
         return failed_writes.lacks_space(directory)

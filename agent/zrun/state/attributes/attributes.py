@@ -108,7 +108,7 @@ class Attributes:
         self._named = set[str]().union(*(root.script for root in roots))
         """The names that the script's methods of the top-level owners mention."""
         self._packages = set[str]().union(*(root.packages for root in roots))
-        self.loaded = set[str]().union(*(root.loaded for root in roots))
+        self.load_hook_names = set[str]().union(*(root.loaded for root in roots))
         """The names that the script's load hooks may set from the framework's checkpoint."""
         self.device = next(
             (component.device for component in self._known.values() if isinstance(component, nn.Parameter)), "cpu"

@@ -93,7 +93,7 @@ class Serializer:
             raise CheckpointError(f"{entry.key} names a temporary file, which a restart may not find")
 
         # A time that the script itself restores from a checkpoint is meant to outlive the process, so it is kept as is.
-        clocks = None if entry.key in self._finder.loaded else self._clocks
+        clocks = None if entry.key in self._finder.load_hook_names else self._clocks
         return "tensors", Packer(survey, entry, clocks).pack()
 
 

@@ -227,7 +227,7 @@ class Restoration:
             live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
             may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
             # Only a flag or set can be a marker. It is judged if no load hook sets it and the restore would change it.
-            is_candidate = may_be_marker and key not in self._finder.loaded and not are_equal(live, saved)
+            is_candidate = may_be_marker and key not in self._finder.load_hook_names and not are_equal(live, saved)
             self._verdicts[path] = self._judge(owner, key) if is_candidate else Verdict.STATE
         return self._verdicts[path]
 

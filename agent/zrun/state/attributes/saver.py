@@ -43,7 +43,7 @@ class AttributeSaver:
     ) -> None:
         self._finder = finder
         self._serializer = serializer
-        self._loaded = loaded
+        self._framework_load = loaded
         """What a load of the framework's checkpoint has set. A resume from zrun's state must bring that back too."""
         self._unsavable = unsavable
 
@@ -79,35 +79,51 @@ class AttributeSaver:
                 continue
             self._baseline[path] = fingerprint
 
-            value = entry.value
-            leaves = values_in(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
-            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
-            was_loaded = path in self._loaded.paths
-            wanted = save_rule(path, tensors) or was_loaded or self._loaded.is_derived(entry, fingerprint)
-            if saves_state_dict(survey, entry) or is_generator(value):
+            is_selected = save_rule(path, self._own_tensors(entry.value))
+            is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
+            if saves_state_dict(survey, entry) or is_generator(entry.value):
                 self.paths_to_save.add(path)
-            elif wanted or by_hook or entry.key in self._finder.loaded:
-                self._try_saving(survey, entry, wanted=wanted, by_hook=by_hook)
+            elif is_wanted:
+                if self._check_savable(survey, entry, by_hook=by_hook):
+                    self.paths_to_save.add(path)
+            elif by_hook or entry.key in self._finder.load_hook_names:
+                # It is saved only once it changes, but a resume may miss it even unchanged if it cannot be saved.
+                self._check_savable(survey, entry, by_hook=by_hook)
         return survey
 
-    def _try_saving(self, survey: AttributeSurvey, entry: Found, *, wanted: bool, by_hook: bool) -> None:
+    def _own_tensors(self, value: Any) -> list[torch.Tensor]:
+        """Return the tensors in a value, without those that another part of zrun saves, such as the weights."""
+        leaves = values_in(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
+        return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
+
+    def _comes_from_framework_load(self, entry: Found, fingerprint: Any) -> bool:
+        """Whether this process has read the value from the framework's checkpoint, or may have computed it from it."""
+        return entry.path in self._framework_load.paths or self._framework_load.is_derived(entry, fingerprint)
+
+    def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
+        """Return whether the value can be serialized. Nothing is stored.
+
+        If it cannot, and a start hook has made it, it is left to that hook. If it cannot, and the framework would
+        restore it, zrun gives up saving, because its own resume would be the worse one.
+        """
         try:
             self._serializer.serialize(survey, entry, is_late=self.is_late(entry.path, entry.value))
         except CheckpointError as error:
             if by_hook:
                 self.left_to_hooks.add(entry.path)
-            if self._is_in_framework_checkpoint(entry):
-                self._unsavable.report(entry, str(error), is_loaded=True)
-        else:
-            if wanted:
-                self.paths_to_save.add(entry.path)
+            if self._framework_would_restore(entry):
+                self._unsavable.report(entry, str(error), framework_restores=True)
+            return False
+        return True
 
-    def _is_in_framework_checkpoint(self, entry: Found) -> bool:
+    def _framework_would_restore(self, entry: Found) -> bool:
         """Whether a load was seen to set this attribute of the script, or the script's load hooks mention it."""
-        is_frameworks = entry.key in self._finder.names(owner_of(entry)).inherited
-        if entry.path in self._loaded.paths and not is_frameworks:
+        belongs_to_framework = entry.key in self._finder.names(owner_of(entry)).inherited
+        if entry.path in self._framework_load.paths and not belongs_to_framework:
             return True
-        is_mentioned = entry.key in self._finder.loaded
+
+        # A load hook also mentions the methods that it calls, and objects whose attributes are judged one by one.
+        is_mentioned = entry.key in self._finder.load_hook_names
         return is_mentioned and not callable(entry.value) and not self._finder.is_owner(entry.value)
 
     def make_records(self, outlines: dict[str, Any]) -> dict[str, Any]:

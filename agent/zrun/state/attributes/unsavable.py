@@ -23,7 +23,7 @@ HINT: Final = (
 
 
 class Unsavable:
-    """The `finder` knows whose attribute each is, and has in `loaded` the names that the script's load hooks set.
+    """The `finder` knows whose attribute each is, and which names the script's load hooks may set.
 
     With `restores_state_dicts`, the framework's checkpoint also restores the state_dict() of callbacks and the like.
     """
@@ -35,17 +35,17 @@ class Unsavable:
         self._finder = finder
         self._restores_state_dicts = restores_state_dicts
 
-    def report(self, entry: Found, reason: str, *, is_loaded: bool = False) -> None:
+    def report(self, entry: Found, reason: str, *, framework_restores: bool = False) -> None:
         """Report an attribute that cannot be saved, or give up saving if the framework's checkpoint restores it."""
         owner = owner_of(entry)
         label = type(owner).__name__
         if entry.key == SELF:  # it stands for the object's own state_dict()
-            is_loaded = self._restores_state_dicts
-        elif not self._finder.loaded.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
+            framework_restores = self._restores_state_dicts
+        elif not self._finder.load_hook_names.isdisjoint(re.findall(r"\.(\w+)", entry.path)):
             # A load hook of the script sets this attribute, or one of the attributes that hold it.
-            is_loaded = True
+            framework_restores = True
 
-        if is_loaded:
+        if framework_restores:
             self.reason_to_give_up = f"{label}.{reason}, and the framework's checkpoint restores it"
         elif self.reports_risks and entry.key not in self._finder.names(owner).framework:
             name = "state_dict()" if entry.key == SELF else entry.key

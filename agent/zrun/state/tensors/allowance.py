@@ -19,10 +19,10 @@ from zrun.state.tensors.save_reserve import StateSizes, reserve_bytes
 
 _heartbeats: list[HeartbeatWriter] = []
 """This rank's heartbeat block, in which the agent publishes the limits. Empty without an agent."""
-_state_bytes = 0
+_save_reserve_bytes = 0
 """The room to leave for one save of the script."""
 _gathered_bytes = 0
-"""The part of `_state_bytes` that the framework's sharded checkpoints would not need."""
+"""The part of `_save_reserve_bytes` that the framework's sharded checkpoints would not need."""
 _saves_shards: bool | None = None
 """Whether the framework's checkpoints leave the optimizer's state sharded. None without a framework."""
 
@@ -46,10 +46,18 @@ def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     own_limit = int(MAX_SHARE * (free_memory() // nodes + allocated))
     if not _heartbeats or (agent_limit := _heartbeats[0].memory_limit(use)) is None:
         return own_limit
-    # The agent may not yet know how much the script's saves need. What it has left too little comes off the limit.
-    room = _heartbeats[0].memory_limit(RankMemory.CONSOLIDATED)
-    missing = 0 if room is None else max(0, _state_bytes - room)
-    return max(0, min(own_limit, agent_limit - missing // nodes))
+    return max(0, min(own_limit, agent_limit - _reserve_shortfall(_heartbeats[0]) // nodes))
+
+
+def _reserve_shortfall(heartbeat: HeartbeatWriter) -> int:
+    """Return how much of the host's save reserve the agent has not left free, as it may not know the size yet.
+
+    If a save needs 10 GB and the agent has left 4 GB, that is 6 GB. Each of two nodes on the host then gets 3 GB less.
+    """
+    left_for_saves = heartbeat.memory_limit(RankMemory.CONSOLIDATED)
+    if left_for_saves is None:
+        return 0
+    return max(0, _save_reserve_bytes - left_for_saves)
 
 
 def describe_remedy(missing: int) -> str:
@@ -57,8 +65,8 @@ def describe_remedy(missing: int) -> str:
     more_memory = "a larger --mem" if slurm_allocation() else "more host memory"
     if missing * nodes_on_host() <= _gathered_bytes:
         return (
-            f"zrun leaves {_state_bytes >> 20} MiB free for the script's saves, which gather the state on this node. "
-            f"Use sharded saves (FSDP's state_dict_type), or give the job {more_memory}"
+            f"zrun leaves {_save_reserve_bytes >> 20} MiB free for the script's saves, which gather the state on "
+            f"this node. Use sharded saves (FSDP's state_dict_type), or give the job {more_memory}"
         )
     return f"Give the job {more_memory}"
 
@@ -81,11 +89,11 @@ def expect_saves(*, in_shards: bool) -> None:
 
 def report_state(sizes: StateSizes, node_ranks: Collection[int]) -> None:
     """From now on leave room for what a save of the script copies to this host. So does the agent."""
-    global _state_bytes, _gathered_bytes  # noqa: PLW0603 - one budget per process
+    global _save_reserve_bytes, _gathered_bytes  # noqa: PLW0603 - one budget per process
     node_memory = read_memory().limit
-    _state_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))
+    _save_reserve_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))
     _gathered_bytes = 0
     if _saves_shards is False:
-        _gathered_bytes = _state_bytes - reserve_bytes(sizes, node_ranks, node_memory, saves_shards=True)
+        _gathered_bytes = _save_reserve_bytes - reserve_bytes(sizes, node_ranks, node_memory, saves_shards=True)
     if _heartbeats:
-        _heartbeats[0].put_state_bytes(_state_bytes)
+        _heartbeats[0].put_state_bytes(_save_reserve_bytes)

@@ -263,17 +263,20 @@ def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
     for name, listings in catalog.per_rank.items():
         for dtype, shape, layout in listings:
             if layout not in ranks_by_layout:
-                runs = catalog.layouts[layout]
-                if rank is None:
-                    ranks_by_layout[layout] = {piece.rank for piece in catalog.pieces(layout)}
-                elif any(run.of_rank(rank) for run in runs):
-                    ranks_by_layout[layout] = {rank}
-                else:
-                    ranks_by_layout[layout] = {runs[0].rank}
-            tensors |= {
-                per_rank_name(name, holder): TensorEntry(dtype, shape, []) for holder in sorted(ranks_by_layout[layout])
-            }
+                ranks_by_layout[layout] = _ranks_to_list(catalog, layout, rank)
+            for holder in sorted(ranks_by_layout[layout]):
+                tensors[per_rank_name(name, holder)] = TensorEntry(dtype, shape, [])
     return tensors
+
+
+def _ranks_to_list(catalog: Catalog, layout: int, rank: int | None) -> set[int]:
+    """Of the ranks that have a copy with this layout, return all, or for a `rank` only itself or else the first."""
+    runs = catalog.layouts[layout]
+    if rank is None:
+        return {piece.rank for piece in catalog.pieces(layout)}
+    if any(run.of_rank(rank) for run in runs):
+        return {rank}
+    return {runs[0].rank}
 
 
 def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:

@@ -88,10 +88,10 @@ def prepare_run(
         _check_checkpoint_dir(spec, origin, choice)
 
         folder = choice.folder or create_run(spec, origin)
-        if choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists()):
-            # The submission has created the directory, but nothing has run there. From here on it counts as new.
-            choice = replace(choice, folder=None)
-        if choice.folder is not None:
+        is_new = choice.folder is None or _is_only_submitted(choice, folder)
+        if is_new:
+            choice = replace(choice, folder=None)  # for the heading and the caller: no earlier run is continued
+        else:
             spec = _continue_run(spec, origin, folder, choice)
 
         # This must be asked before `begin`, after which the run no longer counts as waiting for this allocation.
@@ -101,7 +101,7 @@ def prepare_run(
             origin.record(folder, unasked=choice.unasked)
             slurm_runs.begin(folder)
         else:
-            origin.record(folder, is_new=choice.folder is None, is_submitted=choice.is_submitted)
+            origin.record(folder, is_new=is_new, is_submitted=choice.is_submitted)
             slurm_runs.begin(folder, origin.submission)
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
@@ -115,6 +115,11 @@ def prepare_run(
         # The lock is kept until the run is live, or a second launch would take the run for an interrupted one.
         start = make_starter(folder, lock.pop_all().close, observer.host)
         return PreparedRun(spec, folder, choice, heading, start)
+
+
+def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
+    """Whether the submission to Slurm has created the run's directory, but nothing has run there yet."""
+    return choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists())
 
 
 def announce_choice(choice: RunChoice) -> None:
@@ -139,11 +144,13 @@ def unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
 def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
     submission = slurm_record.read_submission(choice.folder) if choice.folder and choice.is_submitted else None
     is_submitted_resume = submission is not None and bool(submission["resumed_spec"])
+    # A resumed run may have begun with `--fresh` beside another run's checkpoints, so it gets the same exception.
+    allows_other_runs = origin.fresh or is_submitted_resume
     runs.check_checkpoints(
         spec.checkpoint,
         spec.name,
         choice.folder.job if choice.folder else None,
-        fresh=origin.fresh or is_submitted_resume,  # the run may have begun beside another's checkpoints
+        fresh=allows_other_runs,
         variables=reveal_variables(env.select(spec.secrets) | spec.env),
         advise=origin.resume_advice if isinstance(origin, Command) else None,
     )
