@@ -20,7 +20,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.resuming import exits
 from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.reentry import Reentry
-from zrun.capture.resuming.resume import Resume
+from zrun.capture.resuming.resume import LoopResume
 from zrun.capture.saving import plan
 from zrun.capture.saving.captured_loop import CapturedLoop
 from zrun.capture.saving.logs import Logs
@@ -86,14 +86,14 @@ class Capture:
         self._search = NestSearch(rank, self.passes)
         self._captured: CapturedLoop | None = None
         """The nest, with the state and the saver that belong to it. It is None until the nest is known."""
-        self._resume: Resume | None = None
+        self._resume: LoopResume | None = None
         self._knows_of_debugger = False
 
         # An earlier attempt has left a plan, which says where its loops were.
         if start.plan is not None and start.nest is not None:
             self._stage = _CaptureStage.REENTERING
             self._use_nest(start.nest)
-            self._resume = Resume(rank, tracker, start.plan)
+            self._resume = LoopResume(rank, tracker, start.plan)
             self.reentry = Reentry(self, self._resume, self._loop)
 
     def install(self) -> None:

@@ -40,14 +40,14 @@ def has_own_checkpoint(tracker: Tracker) -> bool:
         return tracker.resumption.has_resumed() or (tracker.handover.describe_restart() is not None and not is_given_up)
 
 
-class Choice(NamedTuple):
+class SourceChoice(NamedTuple):
     objection: str | None = None
     """Why zrun's state is not to be used, or None if it is."""
     needs_restart: bool = False
     """The script must start again, to be given its own checkpoint."""
 
 
-def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> Choice:
+def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> SourceChoice:
     """Decide whether to use zrun's `state`. If it gives way to a newer checkpoint, tell the next attempt."""
     with tracker.paused():
         checkpoint = tracker.handover.newest
@@ -55,19 +55,21 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> C
     needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
 
     if state is None:
-        return Choice("none was left", needs_restart)
+        return SourceChoice("none was left", needs_restart)
     if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
-        return Choice()
+        return SourceChoice()
 
     # zrun's state wins, unless the script's checkpoint is so much newer that catching up would take too long.
     repeated_steps = checkpoint.step - state["step"]
     if repeated_steps <= FEW_STEPS or repeated_steps * state["position"]["step_s"] <= WORTH_REPEATING_S:
-        return Choice()
+        return SourceChoice()
 
     if needs_restart:
         with tracker.paused():
             tracker.ledger.append(STATE_GAVE_WAY)
-    return Choice(f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart)
+    return SourceChoice(
+        f"it is of step {state['step']}, and the script has saved step {checkpoint.step}", needs_restart
+    )
 
 
 def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> FoundRisk:

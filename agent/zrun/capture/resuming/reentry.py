@@ -30,7 +30,7 @@ from zrun.capture.resuming import overridden_settings
 from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.files import PrologueFiles
 from zrun.capture.resuming.loaded_state import LoadedState
-from zrun.capture.resuming.resume import Resume
+from zrun.capture.resuming.resume import LoopResume
 from zrun.capture.resuming.skipping import Skipper, StepLoopSkipper
 from zrun.capture.saving.captured_loop import CapturedLoop
 from zrun.capture.saving.logs import Logs
@@ -77,7 +77,7 @@ class Reentry:
     exist, and the variables are put back before each inner header is evaluated, and once more at the end.
     """
 
-    def __init__(self, host: ReentryHost, resume: Resume, loop: CapturedLoop) -> None:
+    def __init__(self, host: ReentryHost, resume: LoopResume, loop: CapturedLoop) -> None:
         self.is_over = False
         self._host = host
         self._resume = resume

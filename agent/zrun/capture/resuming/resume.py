@@ -24,7 +24,7 @@ from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.rank.context import RankContext
 
 
-class Resume:
+class LoopResume:
     """One resume of the loop that `planned` describes. Its methods are in the order of their calls."""
 
     def __init__(self, rank: RankContext, tracker: Tracker, planned: LoopPlan) -> None:

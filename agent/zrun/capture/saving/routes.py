@@ -26,7 +26,7 @@ from zrun.state.components.optimizer import tensors_in
 from zrun.state.data.walker import CONTAINERS, Found, Walker
 
 
-class _Candidate(NamedTuple):
+class _RouteCandidate(NamedTuple):
     route: Route
     target: Any
     """A module or an optimizer."""
@@ -47,7 +47,7 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
     return _outermost_models(modules, trained_ids), _outermost_optimizers(optimizers)
 
 
-def _outermost_models(modules: list[_Candidate], trained_ids: set[int]) -> list[Route]:
+def _outermost_models(modules: list[_RouteCandidate], trained_ids: set[int]) -> list[Route]:
     early_ids = {id(module.target) for module in modules if not module.is_late}
     models = []
     for module in modules:
@@ -62,7 +62,7 @@ def _outermost_models(modules: list[_Candidate], trained_ids: set[int]) -> list[
     return [model.route for model in models if id(model.target) not in submodule_ids]
 
 
-def _outermost_optimizers(optimizers: list[_Candidate]) -> list[Route]:
+def _outermost_optimizers(optimizers: list[_RouteCandidate]) -> list[Route]:
     wrapped_ids: set[int] = set()
     for optimizer in optimizers:
         nested = with_nested({"": optimizer.target}).values()
@@ -92,7 +92,7 @@ class _ComponentSearch(Walker):
         super().__init__()
         self._viewer = Viewer(own, {})
 
-    def candidates(self, scopes: list[Scope], *, late: bool) -> Iterator[_Candidate]:
+    def candidates(self, scopes: list[Scope], *, late: bool) -> Iterator[_RouteCandidate]:
         """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
         for scope in scopes:
             names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
@@ -102,7 +102,7 @@ class _ComponentSearch(Walker):
                     # For `trainer.nets[0]`, `root` is the entry of `trainer`, and `rest` has the keys "nets" and "0".
                     root, *rest = [entry, *entry.holders()][::-1]
                     route: Route = [scope.name, names[root.path], *(_step_of(link.key) for link in rest)]
-                    yield _Candidate(route, entry.value, is_late=late)
+                    yield _RouteCandidate(route, entry.value, is_late=late)
 
     def items(self, _entry: Found) -> None:
         # Give the Walker no items, because `members` lists them too, under their positions.

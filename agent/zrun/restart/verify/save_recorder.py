@@ -23,18 +23,18 @@ _MAX_SHARE: Final = 0.01
 """A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
 
 
-class OpenSave(NamedTuple):
+class UnfinishedSave(NamedTuple):
     """A save after which training has not continued yet."""
 
     save: SaveId
     reference: Reference
 
 
-class SaveRecorder:
+class ReferenceRecorder:
     """Writes one rank's references: `record` at each file of a save, and `complete` before the next update."""
 
     def __init__(self, rank: RankContext, weights: Weights) -> None:
-        self.open_save: OpenSave | None = None
+        self.open_save: UnfinishedSave | None = None
         self._rank = rank
         self._weights = weights
         self._changes_weights = False
@@ -57,7 +57,7 @@ class SaveRecorder:
         if not digest:
             return False
 
-        self.open_save = OpenSave(save, self._new_reference(digest))
+        self.open_save = UnfinishedSave(save, self._new_reference(digest))
         references.write(*self.open_save)
         references.keep_only({save, *kept})
         return True

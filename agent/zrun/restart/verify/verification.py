@@ -2,7 +2,7 @@
 
 For a checkpoint of the script's after step 100, the order is:
 
-    attempt 1   at the save           SaveRecorder writes a *reference*, with samples of the weights and optimizers
+    attempt 1   at the save           ReferenceRecorder writes a *reference*: samples of the weights and optimizers
                 before update 101     it adds what the script has changed since
                 in steps 101 to 103   StepChecks records values such as the loss
     attempt 2   before update 101     CheckpointCheck compares the weights and optimizers with the reference
@@ -24,7 +24,7 @@ from zrun.restart.verify.references import References
 from zrun.restart.verify.repeated_steps import RepeatedSteps
 from zrun.restart.verify.restored_state import RestoredState
 from zrun.restart.verify.resume import Resume, ResumeFinder
-from zrun.restart.verify.save_recorder import SaveRecorder
+from zrun.restart.verify.save_recorder import ReferenceRecorder
 from zrun.restart.verify.step_checks import StepChecks
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Weights
@@ -55,7 +55,7 @@ class Verifier:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._weights = Weights(rank)
-        self._saves = SaveRecorder(rank, self._weights)
+        self._saves = ReferenceRecorder(rank, self._weights)
         self._checkpoint_check = CheckpointCheck(rank, self._weights)
         self._step_checks = StepChecks(rank, self._weights)
 

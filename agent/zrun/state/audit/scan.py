@@ -43,7 +43,7 @@ _identities: Final = WeakIdKeyDictionary()
 """A unique token for each live tensor. Unlike an id, a token is never reused for a later tensor."""
 
 
-class Scope(NamedTuple):
+class Ownership(NamedTuple):
     """Where a value belongs. The walk passes it down from holder to content, as `node.context`."""
 
     component: str
@@ -58,7 +58,7 @@ class Entry(NamedTuple):
 
     fingerprint: Any
     """None for a value that is absent, derived, saved elsewhere or opaque."""
-    scope: Scope
+    scope: Ownership
     owner: type
     attribute: str
     tensor: bool = False
@@ -66,7 +66,7 @@ class Entry(NamedTuple):
 
 class _Root(NamedTuple):
     value: Any
-    scope: Scope
+    scope: Ownership
     restored: frozenset[str]
     """The attributes that it loads itself."""
 
@@ -106,7 +106,7 @@ class Scan(Walker):
         self._saved_ids = set(map(id, [*modules, *others.values(), *generators]))
 
         self._roots: dict[str, _Root] = {}
-        self._scope = Scope("")
+        self._scope = Ownership("")
         """The scope of the value that is being fingerprinted."""
         for component, model in self.models.items():
             self._add_model(component, model)
@@ -124,7 +124,7 @@ class Scan(Walker):
         An *adapter* describes a wrapper or engine of a library. The attributes that such a library manages are skipped.
         """
         restored_by_module: dict[str, frozenset[str]] = {}
-        scope = Scope(component)
+        scope = Ownership(component)
         managed_prefixes = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
@@ -145,7 +145,7 @@ class Scan(Walker):
         self._add_tensors(model, scope)
         self.cost += _TENSOR_COST * len(model.modules)
 
-    def _add_tensors(self, model: ModuleIndex, scope: Scope) -> None:
+    def _add_tensors(self, model: ModuleIndex, scope: Ownership) -> None:
         """Add entries for the non-persistent buffers that zrun does not save, and for tensor subclasses."""
         label = label_of(scope.component)
         for name, (buffers, attribute) in model.non_persistent.items():
@@ -159,12 +159,12 @@ class Scan(Walker):
 
     def _add_other_roots(self, others: Mapping[str, Any], loader_parts: Mapping[str, Any]) -> None:
         for component, owner in others.items():
-            scope = Scope(component, in_loader=any(owner is source for source in loader_parts.values()))
+            scope = Ownership(component, in_loader=any(owner is source for source in loader_parts.values()))
             self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
         for name, owner in loader_parts.items():
             if id(owner) not in self._saved_ids:
                 restored = _restored(owner) if name == "sampler" else frozenset()
-                self._roots[name] = _Root(owner, Scope(name, in_loader=True), restored)
+                self._roots[name] = _Root(owner, Ownership(name, in_loader=True), restored)
 
     def _add_attribute(self, node: Found, holder: Found) -> None:
         # A load method that uses `setattr` or `__dict__` may restore attributes that it does not mention.

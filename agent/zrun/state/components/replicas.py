@@ -41,7 +41,7 @@ class Divergence:
         return f"{self.tensor} on {_listed(outliers)} differs from {_listed(self.groups[0])}"
 
 
-class _Group(NamedTuple):
+class _ReplicaGroup(NamedTuple):
     """The shards that this rank shares with one replica group."""
 
     keys_digest: str
@@ -67,7 +67,7 @@ class Replicas:
         """The last full result. By shard index, `groups` divides the holders into sets with equal content, and `equal`
         has the set that this rank is in. Only the lowest rank that holds a shard gets its `groups`.
         """
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _ReplicaGroup] = {}
         self._count = 0
         """The number of calls of `compare`."""
 
@@ -195,13 +195,14 @@ def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Seque
     sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
 
 
-def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, _Group]:
+def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, _ReplicaGroup]:
     groups: dict[Ranks, list[int]] = {}
     for index in sorted(range(len(shards)), key=lambda index: shards[index].key):
         if len(equal[index]) > 1:
             groups.setdefault(equal[index], []).append(index)
     return {
-        str(ranks.packed): _Group(sha([shards[index].key for index in group]), group) for ranks, group in groups.items()
+        str(ranks.packed): _ReplicaGroup(sha([shards[index].key for index in group]), group)
+        for ranks, group in groups.items()
     }
 
 

@@ -31,7 +31,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
-from zrun.state.disk.write_outcome import Outcome, outcome_of, raise_failures
+from zrun.state.disk.write_outcome import WriteOutcome, outcome_of, raise_failures
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import ShardMetadata, describe_shard
 from zrun.state.tensors.safetensors_file import Span, write
@@ -153,7 +153,7 @@ class DiskSaver:
         """
         self.doing = "is waiting for the other ranks"
         failed = self.back.problems(staged.problem)
-        raise_failures({rank: Outcome(None, CheckpointError.code, text) for rank, text in failed.items()})
+        raise_failures({rank: WriteOutcome(None, CheckpointError.code, text) for rank, text in failed.items()})
 
         # Only rank 0 receives these.
         parts = Parts(self.back)
@@ -203,7 +203,7 @@ class DiskSaver:
     def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Run `act` on rank 0 and broadcast its result or its error."""
         own_outcome = outcome_of(act, self.directory) if self.back.rank == 0 else None
-        outcome = Outcome(*self.back.broadcast_from_rank_zero(own_outcome))
+        outcome = WriteOutcome(*self.back.broadcast_from_rank_zero(own_outcome))
         if outcome.error_code:
             raise_failures({0: outcome})
         return outcome.returned
@@ -218,7 +218,7 @@ class DiskSaver:
         outcome = outcome_of(partial(self._write_own_file, unfinished, staged), unfinished)
         reached("part")
         failures = self.back.gather(outcome if outcome.error_code else None)
-        raise_failures({rank: Outcome(*failure) for rank, failure in enumerate(failures) if failure})
+        raise_failures({rank: WriteOutcome(*failure) for rank, failure in enumerate(failures) if failure})
         if self.collect is not None:
             self._run_on_rank_zero(self.collect(self.back, unfinished))
         return self.back.gather_on_rank_zero(outcome.returned)

@@ -9,7 +9,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.state.disk.write_errors import DiskFullError, explain_error
 
 
-class Outcome(NamedTuple):
+class WriteOutcome(NamedTuple):
     """What a function has returned or raised. Ranks exchange JSON, so they receive it as a list of these fields."""
 
     returned: Any
@@ -19,20 +19,20 @@ class Outcome(NamedTuple):
     hint: str = ""
 
 
-def outcome_of(act: Callable[[], Any], path: StoragePath) -> Outcome:
+def outcome_of(act: Callable[[], Any], path: StoragePath) -> WriteOutcome:
     """Run `act`, which writes to `path`."""
     try:
-        return Outcome(act())
+        return WriteOutcome(act())
     except OSError as error:
         failure = explain_error(error, path)
-        return Outcome("", failure.code, str(failure), failure.hint)
+        return WriteOutcome("", failure.code, str(failure), failure.hint)
     except CheckpointError as error:
-        return Outcome("", error.code, str(error), error.hint)
+        return WriteOutcome("", error.code, str(error), error.hint)
     except Exception as error:  # the other ranks are waiting
-        return Outcome("", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}")
+        return WriteOutcome("", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}")
 
 
-def raise_failures(failures: Mapping[int, Outcome]) -> None:
+def raise_failures(failures: Mapping[int, WriteOutcome]) -> None:
     """Raise one error for the failures of these ranks, if there are any."""
     if not failures:
         return

@@ -31,7 +31,7 @@ class Readiness(NamedTuple):
     measured: Measurements
 
 
-class _Readings(NamedTuple):
+class _RankReadings(NamedTuple):
     """What a rank brings to a meeting. The ranks take each maximum, so a flag ends up set if it is on any rank."""
 
     lent_newer: float
@@ -154,7 +154,7 @@ class SnapshotExchange:
         new_cost_s = self._uncharged_pauses_s if new_snapshot is None else self._cost_of(new_snapshot, device_s)
         setup_s = new_snapshot.setup_s if new_snapshot is not None else 0.0
 
-        readings = _Readings(
+        readings = _RankReadings(
             lent_newer=lent_newer,
             lent_older=lent_older,
             not_ready=accumulating or is_sealing,
@@ -173,7 +173,7 @@ class SnapshotExchange:
             bytes=previous.bytes * self._node_ranks if previous is not None else 0,
             negated_meeting_s=-self._last_meeting_s,
         )
-        worst = _Readings(*self._consensus.largest(readings))
+        worst = _RankReadings(*self._consensus.largest(readings))
 
         self._continued_at = time.perf_counter()
         self._last_meeting_s = self._continued_at - started
@@ -186,7 +186,7 @@ class SnapshotExchange:
         device_delay_s = min(device_s, self._uncharged_pauses_s + snapshot.overlapped_s)
         return max(self._uncharged_pauses_s, device_delay_s) + snapshot.contended_s
 
-    def _charge(self, worst: _Readings, previous: Snapshot | None, step: int) -> None:
+    def _charge(self, worst: _RankReadings, previous: Snapshot | None, step: int) -> None:
         meeting_s = -worst.negated_meeting_s
         self._spent_s += meeting_s
         if not worst.not_ready:
@@ -200,7 +200,7 @@ class SnapshotExchange:
             self._steps_timed_from = self._continued_at
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 
-    def _readiness(self, worst: _Readings) -> Readiness:
+    def _readiness(self, worst: _RankReadings) -> Readiness:
         return Readiness(
             ready=not worst.not_ready,
             # If any rank has not sealed the newer slot, that slot is written again. Otherwise the older one is.

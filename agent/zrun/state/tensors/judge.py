@@ -31,7 +31,7 @@ class Role(IntEnum):
     """It is a broadcast buffer that a lower rank writes."""
 
 
-class Verdict(NamedTuple):
+class ShardVerdict(NamedTuple):
     """The instruction to a rank for one of its shards. It arrives there as a JSON list."""
 
     role: Role
@@ -77,12 +77,12 @@ class Judge:
                 self._disputed.add(index)
         return self._units_of(self._replicas[index] for index in self._disputed)
 
-    def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[Verdict]]]:
+    def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[ShardVerdict]]]:
         """Given the digest of each shard in the disputed units, return the verdicts on all units.
 
         A unit gets one verdict for each shard, or a single one that applies to all.
         """
-        by_rank: list[dict[int, list[Verdict]]] = [{} for _ in self.units]
+        by_rank: list[dict[int, list[ShardVerdict]]] = [{} for _ in self.units]
         for index, replicas in enumerate(self._replicas):
             if index in self._disputed:
                 by_tensor = _judge_each_tensor(replicas, digests)
@@ -115,7 +115,7 @@ def _find_replicas(family: Family) -> list[_Replicas]:
     ]
 
 
-def _judge_each_tensor(replicas: _Replicas, digests: Sequence[Mapping[str, list[str]]]) -> list[list[Verdict]]:
+def _judge_each_tensor(replicas: _Replicas, digests: Sequence[Mapping[str, list[str]]]) -> list[list[ShardVerdict]]:
     """Return the holders' verdicts for each tensor, or only once if they are the same for all tensors."""
     not_compared = [""] * replicas.tensor_count
     by_holder = [digests[holder.piece.rank].get(str(holder.unit), not_compared) for holder in replicas.holders]
@@ -133,7 +133,7 @@ def _number_contents(digests: Sequence[str]) -> tuple[int, ...]:
     return tuple(numbers[digest] for digest in digests)
 
 
-def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[Verdict]:
+def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[ShardVerdict]:
     """Return each holder's verdict on one tensor. `contents` is equal for equal shards, and 0 for the lowest's."""
     ranks_by_content: dict[int, list[int]] = {}
     for holder, content in zip(replicas.holders, contents, strict=True):
@@ -141,14 +141,16 @@ def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[Verdict]:
             ranks_by_content.setdefault(content, []).append(holder.piece.rank)
     packed = {content: pack_ranks(ranks) for content, ranks in ranks_by_content.items()}
 
-    verdicts: list[Verdict] = []
+    verdicts: list[ShardVerdict] = []
     for holder, content in zip(replicas.holders, contents, strict=True):
         role = Role.COMMON if content == 0 and replicas.has_common_form else Role.OWN
         is_lowest = holder is replicas.holders[0]
         if holder.tag == Replication.FIRST:
             if role is Role.COMMON and not is_lowest:
                 role = Role.DROPPED
-            verdicts.append(Verdict(role, equal=pack_ranks([holder.piece.rank]), groups=[]))
+            verdicts.append(ShardVerdict(role, equal=pack_ranks([holder.piece.rank]), groups=[]))
         else:
-            verdicts.append(Verdict(role, equal=packed[content], groups=list(packed.values()) if is_lowest else []))
+            verdicts.append(
+                ShardVerdict(role, equal=packed[content], groups=list(packed.values()) if is_lowest else [])
+            )
     return verdicts

@@ -16,7 +16,7 @@ from zrun.core.compat import Self
 from zrun.formats.checkpoint.catalog import unpack_ranks
 from zrun.formats.checkpoint.manifest import per_rank_name
 from zrun.state.tensors.families import ShardMetadata
-from zrun.state.tensors.judge import PackedRanks, Role, Verdict
+from zrun.state.tensors.judge import PackedRanks, Role, ShardVerdict
 
 FEW_WRITERS: Final = 8
 _BYTES_PER_WRITER: Final = 64 << 20
@@ -56,7 +56,7 @@ class Comparison:
 def assign(
     rank: int,
     shards: Sequence[ShardMetadata],
-    verdicts: Sequence[Verdict],
+    verdicts: Sequence[ShardVerdict],
     most_writers: int | None = None,
     preferred: range | None = None,
 ) -> Comparison:
@@ -86,7 +86,7 @@ def assign(
     return Comparison(groups, equal, writes, writers)
 
 
-def _unpack(verdicts: Sequence[Verdict]) -> tuple[list[Ranks], list[list[Ranks]]]:
+def _unpack(verdicts: Sequence[ShardVerdict]) -> tuple[list[Ranks], list[list[Ranks]]]:
     """Return a Comparison's `equal` and `groups`. Many shards share a verdict, so nothing is unpacked twice."""
     unpacked: dict[str, Ranks] = {}
 

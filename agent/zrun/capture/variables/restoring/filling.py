@@ -26,7 +26,7 @@ from zrun.capture.variables.views.view import Kind, View
 from zrun.state.attributes import clocks
 
 
-class References(Protocol):
+class ReferenceResolver(Protocol):
     def resolve(self, reference: Any, current: Any = MISSING) -> Any:
         """Return the value that a reference stands for. `current` is the live value in its place."""
 
@@ -36,7 +36,7 @@ class References(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Filler:
-    references: References
+    references: ReferenceResolver
     overrides: Overrides
     """Collects the values that the set-up has set differently, so that the user can be told."""
     is_reading: Callable[[Any, str], bool]
