@@ -56,6 +56,7 @@ class StateDicts:
         self.frozen_warnings: list[str] = []
         """Warnings about frozen tensors that were not found. An adapter's export does not need those tensors."""
 
+        # A key with "/" is a part of a component, and one with "#", such as "#ranks", is the format's own metadata.
         components = [key for key in self._values if "/" not in key and "#" not in key and key != "progress"]
         models_and_optimizers = [
             key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
@@ -128,6 +129,7 @@ class StateDicts:
                 for alias, saved_name in variant["aliases"].items()
                 if saved_name not in missing
             }
+        # The same goes for all tensors of a submodule that the model has under several names.
         for alias, saved_name in expand_shared(state, self.info(component).get("shared", {})).items():
             state[alias] = state[saved_name]
         wrapper_prefix = self.info(component).get("prefix", "")
@@ -145,6 +147,7 @@ class StateDicts:
             if not self._source.is_available(name):
                 missing.append(key)
                 continue
+            # The inner tensors of a subclass are saved below its name, as in `fc.weight/scale`.
             if "/" in key.rpartition(".")[2]:
                 raise NotPortableError(
                     f"{name} is part of a tensor subclass, such as a quantized weight",
@@ -158,19 +161,24 @@ class StateDicts:
         state: dict[str, Any] = {}
         for name, value in self._values.items():
             if name.startswith(prefix) and name.endswith("._extra_state"):
+                # The root module's name is empty, so its `model/._extra_state` must become `_extra_state`.
                 state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
-            elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):  # ">" marks a wrapper
+            # A wrapper's entries, which are saved as `name<Class>`, do not belong to the unwrapped model.
+            elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):
                 state |= self._custom_entries(name.removeprefix(f"custom/{prefix}"), value)
         return state
 
     def _custom_entries(self, module: str, custom: dict[str, Any]) -> dict[str, Any]:
+        """Decode the (key, value) pairs that the overridden `state_dict` of the submodule `module` has added."""
+
         def read_tensor(name: str) -> torch.Tensor:
             stored_name = custom["references"].get(name, name)  # it may have been saved under another name
             return self._source.whole(stored_name)
 
         state = {}
         for entry in custom["entries"]:
-            with suppress(FrozenMissingError):  # a scale of a quantized weight that is lacking too
+            # If the data of a frozen quantized weight is missing, entries such as its scale are left out with it.
+            with suppress(FrozenMissingError):
                 key, value = decode(entry, read_tensor)
                 state[f"{module}.{key}" if module else key] = value
         return state
@@ -204,11 +212,13 @@ class StateDicts:
         if self._has_own_layout(component, names):
             raise NotPortableError(f"{component} has a state_dict() layout of its own")
 
+        # `keys` maps a saved name such as "model/fc.weight" to its exported key: "fc.weight", or a number.
         several_models = len({name.partition("/")[0] for name in names}) > 1
         keys = {
             name: self._parameter_name(name, several_models) if by_name else index for index, name in enumerate(names)
         }
         encoded_states = {key: self._values.get(f"{component}/{name}") for name, key in keys.items()}
+        # This marker stands for a state of DeepSpeed's or FSDP1's flat tensors that cannot be split by parameter.
         if PARTITION_BOUND in encoded_states.values():
             raise NotPortableError(f"{component} has state that fits only its engine's partitions")
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
@@ -230,7 +240,10 @@ class StateDicts:
         return f"custom/{component}" in self._values or not all(map(self._source.has, parameter_names))
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
-        """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict."""
+        """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict.
+
+        So `model:critic/fc.weight` becomes `critic.fc.weight` among several models, and otherwise `fc.weight`.
+        """
         component, _, name_in_model = name.partition("/")
         name_in_model = name_in_model.removeprefix(self.info(component).get("prefix", ""))
         return f"{component.partition(':')[2] or component}.{name_in_model}" if several_models else name_in_model

@@ -204,7 +204,10 @@ _FAULTS: Final = {
 
 
 def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[CheckResult]:
-    """Judge the detection of each fault on `rank`. Attempt N suffers fault N, so attempt N + 1 shows the recovery."""
+    """Judge whether each fault on `rank` was detected, and whether the job has recovered from it.
+
+    Attempt 1 suffers the kill. Attempt 2 should resume, and suffers the hang. Attempt 3 should resume, and finish.
+    """
     incidents = {
         incident["attempt"]: incident for incident in session.verdict.get("incidents", ()) if not incident["suspicion"]
     }

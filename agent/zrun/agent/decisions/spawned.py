@@ -56,7 +56,7 @@ class SpawnedGroup:
 
     # Evidence of who has ended or paused a member
     sent_signals: set[str] = field(default_factory=set)
-    """The signals with which the script has ended any member."""
+    """Those of _ENDING_SIGNALS that the script has sent to a child. If there are any, it is ending the group."""
     other_signals: set[str] = field(default_factory=set)
     """The signals that the script has probably sent as messages, or to other processes."""
     killed: set[int] = field(default_factory=set)
@@ -113,13 +113,13 @@ class SpawnedGroup:
         return is_same and rank not in self.members and self.ended_at is None
 
     def has_expired(self, now: float) -> bool:
-        """Whether the script has gone on to other work."""
+        """Whether the script has gone on to other work, so that the group can be forgotten."""
         if self.has_failed or not self.script.alive or Flag.FINISHED in self.script.flags:
-            return False
+            return False  # the attempt is ending, and its report needs the group
         if not self.includes_script and last_step(self.script) > self.script_step:
-            return True
+            return True  # the script now trains by itself
         if self.includes_script and _is_waiting(self.script):
-            return False
+            return False  # the script may be waiting for a member that has exited
         return self.ended_at is not None and now >= self.ended_at + AFTERMATH_S
 
     def apply_event(self, sender: WorkerRecord, note: RankEvent, now: float) -> None:
@@ -227,7 +227,10 @@ class SpawnedGroup:
         return True
 
     def is_accountable(self, member: WorkerRecord) -> bool:
-        """Whether the member's end says anything about a failure."""
+        """Whether to consider this member in the search for the cause of the group's failure.
+
+        This leaves out a child that has died without an error or an exit code, as when the script has killed it.
+        """
         if member is self.script or member.alive or member.error_report is not None or ended_by_us(member):
             return True
         return member.exit_code is not None or member.rank in self.killed
@@ -247,6 +250,7 @@ class SpawnedGroup:
         if not failed:
             return False
 
+        # The wait counts from the last failure or the last entry into a collective, whichever is later.
         times = [child.raised_at or child.ended_at or now for child in failed]
         times += [member.heartbeat.coll_entered_at for member in self.active if member.heartbeat is not None]
         return now >= max(times) + STRANDED_S
@@ -273,7 +277,7 @@ def has_raised(worker: WorkerRecord) -> bool:
 
 
 def _is_in_collective(worker: WorkerRecord) -> bool:
-    """Unlike `_is_waiting`, this leaves out a receive, which a server may keep open."""
+    """Like `_is_waiting`, but without sends and receives: a rank that serves requests may wait in `recv` for ever."""
     return worker.heartbeat is not None and worker.heartbeat.coll_op not in POINT_TO_POINT and _is_waiting(worker)
 
 

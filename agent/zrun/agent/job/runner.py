@@ -188,7 +188,9 @@ class JobRunner(Job):
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
+            # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
             added_ranks.follow_commands(self)
+            # Look for leaks. `memory.zruns` is the memory that zrun itself holds, which must not count as the job's.
             attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
 
         self._poll_memory()
@@ -223,7 +225,9 @@ class JobRunner(Job):
         return attempt if attempt and attempt.paths.attempt == self.machine.state.record.attempt else None
 
     def report(self) -> JobReport:
+        """Return the job's part of the node's report, with recent heartbeats and without secrets."""
         self._catch_up()
+        # A job that is not steady needs a new poll too, if the agent has stalled since the last one.
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
         # If the poll itself has stalled, that time must not count towards the heartbeats' age.
@@ -293,7 +297,7 @@ class JobRunner(Job):
         await self._link.close()
         await self.storage.caught_up()
         self._launcher.close_attempt()
-        self.read_left_over()
+        self.read_left_over()  # output of earlier attempts that has not reached the logs yet
         await self.storage.close()
 
     def _execute(self, action: a.NodeAction) -> None:
@@ -380,6 +384,7 @@ class JobRunner(Job):
                 if current == Doing.FAILED:
                     self._hardware.command.run_soon()  # the user's health command may find the cause
                 if current in {Doing.IDLE, Doing.FINISHED}:
+                    # If zrun has renamed the script's output folder for this attempt, undo that.
                     self.storage.put_output_back(attempt)
                 if current is Doing.FINISHED:
                     self._store_final_report()
@@ -417,6 +422,7 @@ class JobRunner(Job):
 
     def _limits(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""
+        # `setup` says whether the job's setup commands have yet to run, which is looked up on the storage.
         try:
             setup = self.spec.setup is not None and self.storage.thread.call(
                 lambda: self.markers.setup_wanted(self.spec)

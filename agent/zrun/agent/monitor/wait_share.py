@@ -31,6 +31,7 @@ class WaitShares:
                 # The rank adds 1, because 0 means that it does not measure. A negative value means unknown.
                 self._shares[rank] = heartbeat.device_wait - 1.0 if heartbeat.device_wait > 0 else None
             elif account is not None and account.sees & SEES_WAITS and heartbeat.coll_seq:
+                # The rank times its waits on the host, and has entered at least one collective.
                 self._advance(rank, account)
 
     def fraction(self, rank: int) -> float | None:

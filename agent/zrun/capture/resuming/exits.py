@@ -63,14 +63,16 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
 
 
 def end_before_resume(rank: RankContext, error: BaseException | None, *, has_begun: bool) -> None:
-    """Handle a script that has ended before it came to the saved pass. An error of its set-up stays its own.
+    """Handle a script that has ended before it came to the saved pass.
 
-    `has_begun` tells whether the script had finished its set-up and entered the outermost loop.
+    `has_begun` tells whether the script had finished its set-up and entered the outermost loop. After an error in the
+    set-up, this function just returns, so that the error is reported as the script's own.
     """
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)
-    # `hooks.refusal` returns an error if zrun has another explanation, such as a resume option that it has added.
+    # The script may also have exited early because its output folder exists, or because of a resume option that zrun
+    # has added. `hooks.refusal` returns an error in those cases, which the restart layer handles.
     if has_succeeded and not _is_interrupted(rank) and hooks.refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
 
@@ -94,6 +96,7 @@ def _exit(rank: RankContext, error: BaseException) -> NoReturn:
     with suppress(Exception):
         if report.is_failure(error):
             report.send_final(rank, error, sys.stdout.flush)
+    # A refusal needs no traceback, because `refuse_resume` has already reported its reason.
     if report.is_failure(error) and getattr(error, "code", None) is not ErrorCode.LOOP_REFUSED:
         traceback.print_exception(error)
     os._exit(code)

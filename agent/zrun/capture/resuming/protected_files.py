@@ -38,7 +38,8 @@ class ProtectedFiles:
         """Copy the protected files at or below `root`, which is about to change."""
         for path in [protected for protected in self.paths if f"{protected}/".startswith(f"{root}/")]:
             for file in kept_files.files_of(path):
-                with suppress(OSError):  # the loop has deleted it, or else the tracker warns
+                # The loop may have deleted the file. If the copy fails for another reason, the tracker warns.
+                with suppress(OSError):
                     self._copies[file] = self._tracker.preserve(file, self._attempt)
 
     def set_up_ended(self) -> None:

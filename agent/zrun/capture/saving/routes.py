@@ -4,7 +4,7 @@ A restart must find them before it has read any state, so each has a *route*: th
 *scope*), and then attribute names and positions. `["main", "trainer", "nets", 0]` leads to `trainer.nets[0]` in
 `main()`. Routes avoid the *late* variables, which the training loops assign, because a restart may not have those yet.
 
-A `Viewer` lists the items and attributes of any value other than an *atom*, which is an immutable one such as a number.
+A `Viewer` lists the items and attributes of a value. It needs `own`, which says which modules are the script's code.
 """
 
 from collections.abc import Iterator, Mapping
@@ -37,6 +37,7 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
     """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
     search = _ComponentSearch(own)
     candidates = [*search.candidates(scopes, late=False), *search.candidates(scopes, late=True)]
+    # An optimizer that has no `param_groups` of its own only forwards to another, or is not initialized yet.
     optimizers = [
         candidate
         for candidate in candidates
@@ -48,11 +49,13 @@ def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Ro
 
 
 def _outermost_models(modules: list[_RouteCandidate], trained_ids: set[int]) -> list[Route]:
+    """Return the routes to the modules that have parameters, and are not part of another such module."""
     early_ids = {id(module.target) for module in modules if not module.is_late}
     models = []
     for module in modules:
         parameter_ids = set(map(id, module.target.parameters()))
-        # The loops may replace a module that only their own variables reach, so there only trained parameters count.
+        # A module that only a late variable reaches may be temporary, like a copy for an evaluation. It counts as a
+        # model only if an optimizer trains it.
         if id(module.target) not in early_ids:
             parameter_ids &= trained_ids
         if parameter_ids:
@@ -63,8 +66,10 @@ def _outermost_models(modules: list[_RouteCandidate], trained_ids: set[int]) -> 
 
 
 def _outermost_optimizers(optimizers: list[_RouteCandidate]) -> list[Route]:
+    """Return the routes to the optimizers that no other one wraps, as Lookahead or SAM would."""
     wrapped_ids: set[int] = set()
     for optimizer in optimizers:
+        # `with_nested` takes and returns optimizers by name. The names do not matter here.
         nested = with_nested({"": optimizer.target}).values()
         wrapped_ids.update(id(inner) for inner in nested if inner is not optimizer.target)
     return [optimizer.route for optimizer in optimizers if id(optimizer.target) not in wrapped_ids]
@@ -95,11 +100,13 @@ class _ComponentSearch(Walker):
     def candidates(self, scopes: list[Scope], *, late: bool) -> Iterator[_RouteCandidate]:
         """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
         for scope in scopes:
+            # The walk starts at each variable, and knows it by a path. For example, {"main.trainer": "trainer"}.
             names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
             for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
                 # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
                 if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
-                    # For `trainer.nets[0]`, `root` is the entry of `trainer`, and `rest` has the keys "nets" and "0".
+                    # `holders` leads from the entry back to its variable. For `trainer.nets[0]`, `root` is thus the
+                    # entry of `trainer`, and the entries in `rest` have the keys "nets" and "0".
                     root, *rest = [entry, *entry.holders()][::-1]
                     route: Route = [scope.name, names[root.path], *(_step_of(link.key) for link in rest)]
                     yield _RouteCandidate(route, entry.value, is_late=late)
@@ -113,7 +120,7 @@ class _ComponentSearch(Walker):
         is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
         if is_data or atoms.encode(value) is not MISSING:
             return None
-        with suppress(UnseenError):  # the first save reports it
+        with suppress(UnseenError):  # the Viewer cannot look into this value, which the first save will report
             view = self._viewer.view(value)
             return view.members | {str(position): item for position, item in enumerate(view.items)}
         return None

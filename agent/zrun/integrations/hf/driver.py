@@ -150,6 +150,7 @@ class ManagedLoop:
         self._end_loading()
         loaded_step = trainer.state.global_step
         self.resize.end_loading()
+        # If a subclass plans or resumes its steps unlike Trainer, this check steps aside, or raises during a resume.
         if not self._deviations.check_beginning(
             self.position.plan, restores_state=self._saved is not None, expected_step=self._stub.step
         ):
@@ -173,12 +174,16 @@ class ManagedLoop:
         self._stub.remove()
 
     def _derive_position(self, loaded_step: int) -> None:
-        """Compute the first epoch and batch as Trainer has done, in local variables."""
+        """Compute the first epoch and batch as Trainer has done. Its own results are local variables, out of reach.
+
+        With 100 steps per epoch and 4 batches per step, step 230 leads to epoch 2, with 120 batches to skip.
+        """
         args = self.trainer.args
         position = self.position
         first_epoch, steps_into_epoch = divmod(loaded_step, position.plan.steps_per_epoch)
-        position.epoch = first_epoch - 1
+        position.epoch = first_epoch - 1  # `before_epoch` adds 1
         position.batches_to_skip = 0 if args.ignore_data_skip else steps_into_epoch * args.gradient_accumulation_steps
+        # After a change of the global batch, a stream may have more batches to skip than the step number implies.
         position.batches_to_skip = self.resize.correct_skip(position.batches_to_skip, self._seek.patches)
 
     def _create_reader(self) -> EpochReader:
@@ -215,14 +220,19 @@ class ManagedLoop:
             if self._attribute_state is not None:
                 self._attribute_state.training_began()
         if self._saved is not None:
-            # In a resume within an epoch, `before_read` restores them for the last time.
+            # If batches remain to be skipped, the final restore follows that, in `before_read`.
             self._restore_attributes(final=not self.position.batches_to_skip)
             self.managed.verify()
+            # The first attempt has already made the evaluation that precedes the training.
             self._evaluates_first = self.trainer.args.eval_on_start
             self.trainer.args.eval_on_start = False
 
     def _restore_attributes(self, *, final: bool) -> None:
-        """Put the saved attributes back, which undoes what `on_epoch_begin` and the collator do as they run again."""
+        """Put the saved attributes back. This does nothing without a resume, or after the `final` call.
+
+        A resume runs `on_train_begin`, `on_epoch_begin` and the collator again, and each may change an attribute such
+        as a counter. So the attributes are restored after each of them.
+        """
         if self._attribute_state is not None:
             with self.managed.restoring():
                 self._attribute_state.apply(final=final)
@@ -240,11 +250,11 @@ class ManagedLoop:
         self.position.epoch += 1
         self.position.step_before_epoch = self.trainer.state.global_step
         self._resizer.begin_epoch(self.position.epoch)
-        if self.position.has_entered_epoch:
+        if self.position.has_entered_epoch:  # this is not the call's first epoch
             self.position.batches_to_skip = 0
             self.position.reader.end_epoch()
             self._safe_point()
-        elif not self.position.batches_to_skip:  # a resume within the epoch restores them after its seek
+        elif not self.position.batches_to_skip:  # otherwise `before_read` restores the random generators
             self.managed.restore_generators()
         self.position.has_entered_epoch = True
 
@@ -259,7 +269,7 @@ class ManagedLoop:
 
     def before_read(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """End the previous step, and return the iterator from which Trainer reads the next one's batches."""
-        if self._seek.target is not None:
+        if self._seek.target is not None:  # this is the first read after a resume
             self._seek.return_to_batch(iterator)
             self._batches_before_step = self.position.reader.batches
             if self._saved is not None:
@@ -311,6 +321,7 @@ class ManagedLoop:
         if self.managed.active and self.position.began_at is not None:
             with self.managed.guard:
                 state = self.trainer.state
+                # The script has ended the training itself, as by early stopping, so a resume must not continue it.
                 stopped = state.global_step < state.max_steps and not self.managed.interrupted()
                 self.managed.finish(state.global_step, self.position.record(stopped=stopped))
 

@@ -169,6 +169,7 @@ def _add_parameters(
             continue
         name = f"{prefix}.{attribute}" if prefix else attribute
         if id(parameter) in first_names:
+            # A tensor that is met again is tied, unless a wrapper and its content both list it under the same name.
             if first_names[id(parameter)] != name:
                 index.aliases[name] = first_names[id(parameter)]
             continue

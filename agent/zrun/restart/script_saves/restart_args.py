@@ -1,4 +1,8 @@
-"""Appends `restart.args` to the script's arguments once an earlier attempt has saved a checkpoint."""
+"""Appends `restart.args` to the script's arguments once an earlier attempt has saved a checkpoint.
+
+For example, `--resume {checkpoint}` becomes `--resume out/step-20`. The rank's *tracker* follows the script's own
+saves, and its `handover` chooses the checkpoint that the restarted script is given.
+"""
 
 import json
 import shlex
@@ -16,6 +20,7 @@ _WAIT: Final = timedelta(days=1)
 def extra_arguments(rank: RankContext) -> list[str]:
     """Return the arguments to append, which are the same on every rank."""
     settings = rank.settings
+    # A script that re-executes itself comes here again. The variable keeps it from getting the arguments twice.
     if not settings.restart_args or env.get(env.RESTART_ARGS_DECIDED):
         return []
     if settings.resume == "never" and rank.rank == 0:
@@ -49,11 +54,13 @@ def _on_this_node(rank: RankContext) -> list[str]:
     if rank.settings.committed is not None and not names_checkpoint:
         return words
     if tracker is not None:
+        # The tracker is paused so that it does not take zrun's own look at the files for the script's.
         with tracker.guard, tracker.paused():
             if not names_checkpoint:
                 return words if tracker.can_resume() else []
+            # Saves are *mixed* if several process groups have made them. No one checkpoint would suit all of those.
             if not tracker.handover.has_mixed_saves and (checkpoint := tracker.handover.newest) is not None:
-                tracker.handover.passed = checkpoint
+                tracker.handover.passed = checkpoint  # to check later that the script has resumed from it
                 return [checkpoint.fill(word) for word in words]
     return []
 
@@ -70,7 +77,7 @@ def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str
     if arguments and rank.rank == 0:
         store.set(key, json.dumps(arguments))
     elif arguments:
-        store.compare_set(key, "", json.dumps(arguments))
+        store.compare_set(key, "", json.dumps(arguments))  # only if no rank has set the key yet
 
     # The last rank to arrive releases the others.
     if store.add(f"zrun/{topic}/ranks", 1) == rank.world_size:

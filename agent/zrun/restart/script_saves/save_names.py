@@ -47,15 +47,19 @@ def names_of(save: Save, saves: Sequence[Save]) -> SaveNames:
 
 
 def _full_file(save: Save) -> Path | None:
-    """Return a file that holds all that the save has of the training, unless each rank has written its own."""
+    """Return a file that has all of the save's state, or None if that is split among files or among ranks."""
     files = save.state_files
-    # If zrun has seen weights in no file, what it has seen is no guide. Unseen files count as holding everything.
+    # If zrun has seen weights in no file, it has missed some contents, so its observations are ignored.
     holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
+    # With model.pt and optimizer.pt, this is WEIGHTS | OPTIMIZER, and neither file is full.
     everything = reduce(or_, (holds.get(path, 0) for path in files))
+    # A file of unknown contents counts as full. A .distcp file never does: it is a shard of a distributed checkpoint.
     full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+
     # Names that differ only in a number, such as rank0.pt and rank1.pt, have the same pattern.
     if not full_files or len(set(map(pattern, full_files))) < len(full_files):
         return None
+    # Prefer a name like checkpoint.pt, and then one like model.pt.
     return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
 
 
@@ -66,6 +70,7 @@ def _has_to_itself(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
 
 
 def _stands_alone(file: Path, folder: Path) -> bool:
+    """Whether the file, rather than its folder, is the checkpoint: it is alone there, or named like last.ckpt."""
     return len(list(folder.iterdir())) <= 1 or file_types.is_named_checkpoint(file)
 
 

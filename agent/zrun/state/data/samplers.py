@@ -103,6 +103,7 @@ class MaterializedOrder:
         return {"epoch": self._cached[0], "order": torch.frombuffer(self._cached[1], dtype=torch.int64)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        # Allocate an array of int64 ("q"), and fill it through a tensor that shares its memory.
         order = array("q", [0]) * len(state["order"])
         torch.frombuffer(order, dtype=torch.int64).copy_(state["order"])
         self._cached = (state["epoch"], order)

@@ -34,7 +34,7 @@ class Source:
         self.loader = loader
         self.obstacle = obstacle
         self.has_own_state = False
-        """The state is the loader's, and not that of its dataset."""
+        """True if the marks come from the loader's own state_dict(), and False if they come from its dataset's."""
 
     def begin(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Return the iterator of a pass without a seek."""

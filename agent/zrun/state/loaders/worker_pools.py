@@ -44,7 +44,8 @@ class PoolFollower:
     1. loader_workers.py sets `next_pass.plan` to position 10 and its mark. The framework begins a pass.
     2. `_create_worker` starts any new workers with the mark's seed.
     3. In the first `prepare`, `record.skip` is 10: the hook that calls it will drop that many batches from the sampler.
-    4. The pool moves the turn on, and as 10 is the plan's position, queues each worker's states ahead of any request.
+    4. torch deals out batches to its workers in turn, so the pool advances to the worker that would load batch 10.
+    5. The pass is now at the plan's position. The pool sends each worker its saved generators, ahead of any request.
     """
 
     def __init__(self) -> None:
@@ -83,6 +84,7 @@ class PoolFollower:
                 context = loader.multiprocessing_context or torch.multiprocessing
                 process = functools.partial(self._create_worker, context, iterator, loader)
                 loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
+                # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
                 if pool.followed.next_pass.stream_parts is not None:
                     pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.next_pass.stream_parts)
                     loader_view = _View(loader_view, worker_init_fn=pool.seeking)
@@ -98,6 +100,7 @@ class PoolFollower:
     def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Tell the iterator's pool that a request follows."""
         if (pool := self._pools.get(iterator)) is not None:
+            # The pass that `start` begins must load no batch. With `is_empty`, its sampler seems exhausted.
             record.is_empty = pool.followed.next_pass.only_starts_workers
             pool.before_request(iterator)
             if record.skip:
@@ -112,8 +115,8 @@ class PoolFollower:
     def start(self, loader: Any, mark: PoolMark | None) -> None:
         """Have a loader's persistent workers running, without loading a batch, and make them continue from `mark`.
 
-        Workers that are running are kept if possible, because their copy of the dataset is as old as in the first
-        attempt.
+        Running workers are kept if possible. A worker copies the dataset when it starts, so a new one would see later
+        changes to the dataset, which the workers of the first attempt never saw.
         """
         followed = self.follow(loader)
         pool = self.pool_of(loader._iterator)
@@ -139,6 +142,7 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
 
     The loop's parameters change with torch's version, so its `arguments` are recognized by their values.
     """
+    # A saved seed replaces the one that torch has just drawn. It comes from a resume's plan, or else from `start`.
     plan = pool.followed.next_pass.plan
     saved_seed = pool.followed.next_pass.seed if plan is None else plan.mark.seed
     pool.seed = iterator._base_seed if saved_seed is None else saved_seed
@@ -150,7 +154,8 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
     (requests,) = (argument for argument in arguments if type(argument) is type(answers) and argument is not answers)
     setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking)
 
-    # The shield against SIGTERM and the stack dumps know a loader's worker by the name of its target.
+    # zrun's hooks for SIGTERM and for stack dumps recognize a loader's worker by the name of its target. The `partial`
+    # only provides a new object that can take the name of torch's loop.
     serve = functools.partial(worker_reports.serve)
     functools.update_wrapper(serve, loop, assigned=("__module__", "__name__"), updated=())
     return {"target": serve, "args": (setup, loop, arguments)}

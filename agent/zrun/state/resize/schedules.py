@@ -71,12 +71,14 @@ class Schedule:
         """Continue near the count `target`, of `end` in all. Return False if no point there has the saved rate."""
         scheduler = self.scheduler
         saved_rates = [float(rate) for rate in scheduler.get_last_lr()]
+        # Only the parameter group with the highest rate is compared.
         group = saved_rates.index(max(saved_rates))
         old_point = self.count if self.lead is None else self.lead.locate(self.count)
 
         def rate_at(point: float) -> float:
             return float(scheduler.base_lrs[group] * _interpolate(scheduler.lr_lambdas[group], point))
 
+        # In the module's example, `counts` covers 200 to 400 and a margin. `distance` leads from its start to 210.
         counts = counts_to_search(old_point, target, end)
         distance = find_point(rate_at, saved_rates[group], counts, target)
         if distance is None:
@@ -150,7 +152,11 @@ class SteppedSchedule(Schedule):
         return True
 
     def _rewind(self, saved_state: Any, saved_groups: list[dict[str, Any]]) -> None:
-        """Return to count 0. A base rate that the script now scales by the ranks has no effect, as in any resume."""
+        """Return to count 0 of the new schedule, but with the saved base rates.
+
+        The script may now have chosen another base rate, as by scaling it with the number of ranks. An ordinary resume
+        overwrites that with the saved one, and so does this.
+        """
         state = _copy(self._built_state)
         _keep_base_rates(state, saved_state)
         self.scheduler.load_state_dict(state)
@@ -163,6 +169,7 @@ class SteppedSchedule(Schedule):
 
     def _reaches(self, count: int, rate: float) -> bool:
         """Step to `count`, and return whether that raises no error and gives `rate`."""
+        # A scheduler may raise beyond its end. `map` is lazy, so `collect_rates` catches that, and returns no rate.
         rates = collect_rates(map(self._step_until, [count]))
         return bool(rates) and math.isclose(rates[0], rate)
 
@@ -202,6 +209,7 @@ def _interpolate(function: Callable[[int], float], point: float) -> float:
 
 
 def _keep_base_rates(state: dict[str, Any], saved: dict[str, Any]) -> None:
+    """Copy the saved base rates into `state`, and into those of nested schedulers, as in a SequentialLR."""
     if "base_lrs" in saved:
         state["base_lrs"] = _copy(saved["base_lrs"])
     for inner, saved_inner in zip(state.get("_schedulers", ()), saved.get("_schedulers", ()), strict=False):

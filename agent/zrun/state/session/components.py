@@ -40,7 +40,8 @@ class Components:
         if self.mesh is not None:
             return from_mesh(self.mesh)
         has_data = self.feeder.source is not None
-        matters = has_data or context.settings.rng != "stream"  # otherwise the script assigns samples and seeds
+        # The replica matters only if zrun assigns the samples or the seeds. With `rng: stream`, the script seeds.
+        matters = has_data or context.settings.rng != "stream"
         try:
             if world_size > 1:
                 return infer(each(self.model), compare_models=has_data)

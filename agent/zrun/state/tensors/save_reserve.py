@@ -35,6 +35,7 @@ def reserve_bytes(sizes: StateSizes, node_ranks: Collection[int], node_memory: i
     node_share = min(sizes.whole, sizes.of_rank * len(node_ranks))
     if 0 not in node_ranks:  # torch, Accelerate, DeepSpeed and Lightning all gather on rank 0
         return node_share
+    # A state that exceeds the node's memory cannot be gathered there, so the script must be saving it in shards.
     if saves_shards or sizes.whole > node_memory:
         return max(node_share, sizes.weights)  # the final model may still be saved whole
     return sizes.whole

@@ -64,6 +64,7 @@ def _read(observers: Observers, iterator: Any, record: PassRecord) -> Observatio
 def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observation:
     """Charge `iter(loader)` to the rank's time account."""
     workers = getattr(loader, "num_workers", 0)
+    # `begin` returns False if the call is not to be timed, as inside another read.
     if observers.training.in_training_thread() and timer.begin(Part.WORKERS if workers else Part.DATA):
         yield
         timer.end(workers, persistent=getattr(loader, "persistent_workers", False))

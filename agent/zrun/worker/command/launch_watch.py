@@ -29,7 +29,11 @@ from zrun.worker.command.description import trains_itself
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0
 _SPARE_COPY: Final = 0
-"""If several ranks of a node run the command, all but the first ask for this status once they reach their launcher."""
+"""The status with which a *spare copy* of the command asks to end.
+
+If several ranks of a node run the same command, only the first may launch. The others are spare copies, which end
+successfully when they reach their launcher.
+"""
 
 
 class CommandFailedError(ZrunError):
@@ -54,7 +58,7 @@ class LaunchWatch:
         """Suspend this job's watching while a launch runs, and end the script if the command must end."""
         rank = self._rank
         folder = self._folder
-        if at_boundary:  # a call from the training thread
+        if at_boundary:  # the training thread calls all pollers too, but this one is for the watcher thread
             return
         is_ordinary_rank = not self.is_suspended and trains_itself(rank) and not folder.running()
         if is_ordinary_rank:
@@ -76,10 +80,10 @@ class LaunchWatch:
 
     def _suspend_watching(self) -> None:
         self._rank.raise_flag(Flag.REPLACED)  # the agent expects no progress for now
-        self._rank.raise_flag(Flag.UNWATCHED)  # other processes have done the rank's work, which stays true
+        self._rank.raise_flag(Flag.UNWATCHED)  # never lowered: the job may have trained in steps that it did not see
         self.is_suspended = True
-        # A scheduler's signal kills the processes in between. Were the script's error about that reported before
-        # `finish`, the agent would kill the launch in the middle of its save.
+        # Hold back the script's errors until `finish`. A scheduler's SIGTERM may kill a shell between the script and
+        # its launch, so that the script raises. If the agent heard of that, it would kill the launch during its save.
         self._rank.catches_errors = True
 
     def _resume_watching(self) -> None:
@@ -89,7 +93,7 @@ class LaunchWatch:
         self._rank.lower_flag(Flag.REPLACED)
 
     def _exit_as_spare_copy(self) -> NoReturn:
-        """End the command's processes and this one. The launcher waits for that, and never returns to the script."""
+        """End the command's processes and this one. A spare copy's launcher blocks until it is ended in this way."""
         processes.signal_command(signal.SIGTERM)
         self._rank.raise_flag(Flag.REPLACED)
         self._rank.raise_flag(Flag.FINISHED)
@@ -118,6 +122,7 @@ class LaunchWatch:
         if not has_reached_launcher:
             return
 
+        # The launches are separate jobs, so signals must be relayed to them while this process waits.
         if isinstance(error, KeyboardInterrupt):
             folder.relay(signal.SIGINT)
         with stand_in.handling_signals(folder.relay):
@@ -145,6 +150,7 @@ class LaunchWatch:
     def _record_status(self, status: int) -> None:
         self._status = status
         processes.close_launches(self._folder, status)
+        # If the script has only launched other jobs, the `zrun` command takes its exit status from this file.
         with suppress(OSError):
             if not trains_itself(self._rank):
                 Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))

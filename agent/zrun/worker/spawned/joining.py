@@ -164,6 +164,9 @@ def is_from_torch_spawn(process: Any) -> bool:
 
 
 def serves_torch(process: Any) -> bool:
-    """Whether torch runs the process for a loader or `async_save`. The target `torch.save` is the script's choice."""
+    """Whether torch has started the process for its own purposes, as for a loader or `async_save`.
+
+    `Process(target=torch.save)` and `mp.spawn` also run a function of torch, but on the script's behalf.
+    """
     module = module_of(process)
     return module.startswith("torch.") and module != "torch.serialization" and not is_from_torch_spawn(process)

@@ -34,6 +34,7 @@ def offer(words: Sequence[str]) -> None:
     for number in numbers:
         if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
             continue
+        # The shell turns `<(...)` into a word such as /dev/fd/63. Only a pipe that is named so is taken for an input.
         is_named = any(word.endswith((f"/dev/fd/{number}", f"/proc/self/fd/{number}")) for word in words)
         if is_named and stat.S_ISFIFO(os.fstat(number).st_mode) and not _keep_in_memory(number):
             streams.append(number)

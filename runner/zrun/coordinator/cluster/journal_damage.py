@@ -20,7 +20,7 @@ _NODE_EVENTS: Final = (b"JoinAllowed", b"NodeJoined", b"NodeStruck", b"NodeClear
 
 def replay_isolating_damage(cluster: Cluster, journal: Journal) -> None:
     """Replay the journal into the cluster. Raises JournalError if it is unreadable as a whole."""
-    isolated: list[tuple[JobRecord, int]] = []
+    isolated: list[tuple[JobRecord, int]] = []  # each job with `n`, the number of its damaged event
 
     def isolate(row: DamagedRow) -> None:
         cluster.log.error("damaged journal event", because=row.n, job=row.job, why=row.problem)

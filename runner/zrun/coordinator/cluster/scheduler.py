@@ -33,8 +33,8 @@ MAX_ROUNDS: Final = 10
 class Scheduler:
     """Recomputes the allocation in `rounds`, once `touch` has marked it as outdated.
 
-    With `counted`, several jobs share the nodes by their resource requests. Otherwise the coordinator is *embedded* in
-    a single job, which takes whole nodes.
+    `counted` means that several jobs share the nodes, so the GPUs and memory that each takes must be counted. Otherwise
+    the coordinator is *embedded* in a single job, which takes whole nodes.
     """
 
     def __init__(self, cluster: ClusterState, *, counted: bool) -> None:
@@ -74,12 +74,7 @@ class Scheduler:
             self._rest_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
     def _claim(self, job: JobRecord) -> ResourceRequest:
-        """Describe what the job has and wants.
-
-        It needs between `least` and `most` nodes, and is `hungry` while it waits for them. `settled` are the nodes on
-        which it may have processes, and `offered` those allocated to it so far. `spoiled` nodes have a process that
-        cannot be killed, and must be replaced.
-        """
+        """Describe what the job has and wants."""
         spec = job.spec
         state = job.state
         nodes_in_use = occupied_nodes(state)
@@ -87,13 +82,15 @@ class Scheduler:
         return ResourceRequest(
             job=job.id,
             need=spec.resources if self.counted else WHOLE_NODE,
+            # The job's checkpoint or its data stream may dictate how many nodes the next attempt needs.
             least=required_nodes(state) or spec.nodes_min,
             most=max(spec.nodes_min, spec.nodes_max),
-            hungry=state.stage in NEEDS_NODES,
-            settled=nodes_in_use,
-            offered=job.offers,
+            hungry=state.stage in NEEDS_NODES,  # it is waiting for nodes
+            settled=nodes_in_use,  # it keeps these, because it may have processes there
+            offered=job.offers,  # the nodes allocated to it so far
             spares=max(spec.placement.spares, replacements_wanted(state)),
             unwanted=lambda node: self._unwanted(job, node),
+            # These nodes have a process that cannot be killed, and must be replaced.
             spoiled=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
         )
 
@@ -107,7 +104,8 @@ class Scheduler:
         if member is not None and member.excluded and member.boot == node_entry.boot:
             return f"is excluded: {member.excluded}"
 
-        # An embedded job cannot queue for other nodes, so a quarantine only keeps it from growing onto this one.
+        # An embedded job has no other nodes to wait for, so it may start even on a node that is in quarantine. But
+        # while it runs, it must not add such a node.
         is_running_embedded = not self.counted and job.state.stage not in NEEDS_NODES
         if is_running_embedded and (quarantine_reason := self._cluster.roster.closed(node, self._cluster.clock.now())):
             return quarantine_reason

@@ -70,6 +70,7 @@ class WriteQueue:
     def _write_slice(self) -> None:
         until = time.monotonic() + SLICE_S
         while self._waiting:
+            # The event stays queued during its write, so a `put` in that time does not schedule a second slice.
             self.write(*self._waiting[0])
             self._waiting.popleft()
             if self._waiting and time.monotonic() >= until:

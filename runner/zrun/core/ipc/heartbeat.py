@@ -7,7 +7,8 @@ it is never torn. Readers must tolerate seeing different fields from slightly di
 A record of several numbers has a *lock*, a counter that is odd while the record is being written. A reader discards
 what it has read if the counter was odd, or has changed meanwhile. The *ring* holds the rank's latest collectives.
 
-Most constants below are the offsets of fields. The block's regions begin at:
+Most constants below are the offsets of fields, and their docstrings describe what is stored there. A record of several
+numbers may have two constants: a Struct such as BATCH for its format, and BATCH_AT for its offset. The regions are:
 
        0    the header
       64    the rank's phase, step, batch and memory
@@ -55,7 +56,7 @@ STEP_S: Final = 112
 """Duration of the last completed step, seconds."""
 BATCH: Final = struct.Struct("<III")
 BATCH_AT: Final = 120
-"""The offset of a BATCH record: epoch, ordinal, digest. Ordinal 0 means that there is no batch."""
+"""The current batch: its epoch, ordinal and digest. Ordinal 0 means that there is no batch."""
 TOTAL_STEPS: Final = 136
 ACK_SEQ: Final = 144
 """The sequence number of the last stop request that this rank saw at or before its stop step."""
@@ -80,8 +81,9 @@ It is -1 while that is unknown, and 0 if the rank's collectives run on the host.
 STATE_BYTES: Final = 232
 """How much of the job's state a save of the script may copy to this node."""
 MEETINGS_COMPLETED: Final = 240
+"""How many *meetings*, zrun's own exchanges among all ranks, the rank has completed."""
 MEETING_CHANNEL: Final = 248
-"""How many *meetings*, zrun's own exchanges among all ranks, the rank has completed, and which it is in, or 0."""
+"""The channel of the meeting in which the rank is waiting, or 0 outside a meeting."""
 
 # The rank's collectives. COLL_BYTES, COLL_GROUP and COLL_OP describe the newest, and COLL_OP is an index into OPS.
 COLL_SEQ: Final = 256
@@ -108,10 +110,14 @@ GPU_MEMORY: Final = 968
 """The numbers of a GpuMemory, or zeros."""
 assert METRICS + METRICS_MAX <= GPU_MEMORY
 
-# The agent's requests. ORDER is the format of a request to stop or save, and ORDER_AT is its offset.
+# The agent's requests
 ORDER: Final = struct.Struct("<QIIQQQd")
+"""The control block, which holds a request to stop or save.
+
+Its fields: lock, StopKind, signal, the request's sequence number, the step at which to act, the sequence number of the
+confirmed request, and the deadline (Unix s).
+"""
 ORDER_AT: Final = 1024
-"""lock (odd during a write), stop kind, signal, stop sequence, stop step, confirmed sequence, deadline (Unix s)."""
 
 FLIGHT_ASKED: Final = 1088
 """The number of flight recorder dumps that the agent has requested. Not covered by the control block's lock."""
@@ -119,7 +125,7 @@ assert ORDER_AT + ORDER.size <= FLIGHT_ASKED
 ABORT_ASKED: Final = 1096
 """1 once the agent has asked the rank to abort its device communicators."""
 MEMORY_WANTED: Final = 1104
-"""One byte per RankMemory: 1 while the agent wants that memory back."""
+"""One byte for each kind of memory in RankMemory, below: 1 while the agent wants the ranks to free it."""
 MEMORY_LIMITS: Final = 1112
 """One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
 MIRROR_BUSY_UNTIL: Final = 1136
@@ -127,8 +133,8 @@ MIRROR_BUSY_UNTIL: Final = 1136
 PROFILE_ASKED: Final = 1144
 """The current request for a profile (profiles.py), or 0."""
 ORDER_REASON_AT: Final = 1152
+"""The reason for a request to stop or save, as NUL-terminated UTF-8. It is written before the control block."""
 ORDER_REASON_SIZE: Final = 896
-"""The reason for the request, as NUL-terminated UTF-8. It is written before the control block."""
 
 # The ring. Collective number N is a RING record in slot N % RING_SLOTS.
 RING_AT: Final = 2048
@@ -142,6 +148,7 @@ SLOT_LEFT_AT: Final = 24
 MAX_MODULES: Final = 0xFFFF
 assert RING.size <= SLOT_SIZE
 
+# The GPU's progress through the collectives
 DEVICE_LOCK: Final = 6144
 """Odd while the status is being written or withdrawn; 0 before the first."""
 DEVICE_STATUS: Final = 6152
@@ -163,7 +170,7 @@ class GpuMemory(NamedTuple):
 
 
 OLDEST_AT: Final = 7936
-"""Slots like the ring's, for a group's oldest unfinished collective after the ring has lost it."""
+"""Extra RING records. They keep a group's oldest unfinished collective once newer ones have overwritten its slot."""
 OLDEST_SLOTS: Final = 4
 assert OLDEST_AT + OLDEST_SLOTS * SLOT_SIZE <= SIZE
 
@@ -280,7 +287,7 @@ class RankMemory(IntEnum):
     STAGING = 1
     """The buffers into which the ranks copy their state for a checkpoint."""
     CONSOLIDATED = 2
-    """The room that the other limits leave for the state that a save of the script copies to this node."""
+    """The memory that zrun leaves free for the script's own saves, which may gather the state on this node."""
 
 
 def heartbeat_path(shm_dir: Path, rank: int) -> Path:

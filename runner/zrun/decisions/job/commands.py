@@ -110,6 +110,7 @@ def _expect_kill(context: EventContext, command: Command) -> None:
     if killed_in_s is None or job.current is None or job.pending_stop is None:
         return
     job.current.killed_at = context.now + killed_in_s
+    # `script_saves.hold_s` returns 0 if the next save is not due well before the kill. SIGTERM then goes out at once.
     if job.pending_stop.hold_s > killed_in_s and not script_saves.hold_s(context, killed_in_s):
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 
@@ -144,9 +145,12 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
         why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
-        if node.leaving_in_s >= context.spec.preempt.grace_s - GUARD_S:  # that is our own limit, not the scheduler's
+        # An agent that knows no deadline counts down from `preempt.grace`. A time close to that is not the scheduler's,
+        # so the message leaves it out.
+        if node.leaving_in_s >= context.spec.preempt.grace_s - GUARD_S:
             why = f"{node.name} was told to shut down{detail}"
-        # While the job waits for an outage to end, it has no workers whose exit would lead to another decision.
+        # A job that is waiting for an outage to end has no workers, so no exit will prompt a later decision. If all its
+        # nodes are leaving, it must be preempted now.
         all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
         if len(job.current.assignments) == 1 or all_leave or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
@@ -159,8 +163,8 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
 def _has_no_node_to_restart_on(job: Job) -> bool:
     """Return whether a restart is under way although every node is leaving, so that it should become a preemption.
 
-    A scheduler's signal to all processes looks like one node's departure if it reaches an agent first. Before V7, the
-    restart went on regardless. So it does on a `shared` cluster, which may offer other nodes.
+    A scheduler's signal to all processes looks like one node's departure if it reaches an agent first, and so starts a
+    restart. That restart goes on if the cluster is `shared`, and may offer other nodes, or under a policy before V7.
     """
     if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
         return False
@@ -238,8 +242,8 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     context.set_timer(STOP, request.within_s + GUARD_S)
 
     hold_remark = ""
-    # A script that `obeys` saves when zrun asks it to.
-    saves_on_request = job.script_save is not None and job.script_save.save.obeys  # the hold is then only a fallback
+    # A script that `obeys` saves when zrun asks it to. The delay of SIGTERM is then only a fallback, and is not shown.
+    saves_on_request = job.script_save is not None and job.script_save.save.obeys
     if request.hold_s >= 1 and not saves_on_request:
         hold_remark = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
     context.transition(Stage.STOPPING, request.why + hold_remark)
@@ -303,6 +307,7 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
 
+    # This is "auto", "never" or a checkpoint's path, or "" if the user has asked for no new starting point.
     begin_from = _resume_from(context.spec, before, command)
     # If zrun has skipped a step for bad data, and the cause was a bug, go back before that step.
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
@@ -310,7 +315,8 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
         # The requested starting point stays in effect until this launch commits a checkpoint.
         job.resume = begin_from or job.resume
         job.launched_after = job.attempt
-    if begin_from and begin_from != "auto":  # steps repeated from that checkpoint count as progress
+    if begin_from and begin_from != "auto":
+        # The user goes back on purpose. Reset the highest step reached, so that the repeated steps count as progress.
         job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
 
     # A resume gives another chance to the nodes that the job has been avoiding.
@@ -346,7 +352,11 @@ def _update_spec(context: EventContext, command: Command) -> bool:
 
 
 def _resume_from(spec: JobSpec, before: JobSpec, command: Command) -> str:
-    """Return the newly requested starting point, or "". An unchanged job.yaml value applied only to its launch."""
+    """Return the newly requested starting point, or "".
+
+    The job file's `checkpoint.resume` counts only if it has changed. Otherwise each resume would go back to the
+    checkpoint from which the job was first launched.
+    """
     requested = command.options.get("resume")
     if isinstance(requested, str):
         return requested

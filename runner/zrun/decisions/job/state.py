@@ -59,7 +59,10 @@ class AssignmentIndex:
     peers: list[Peer]
     """Shared by the launch plans of all nodes."""
     laggards: dict[str, int] = field(default_factory=dict)
-    """For a condition on all nodes, such as "down", the node rank that last failed it. The next test begins there."""
+    """Speeds up repeated questions such as "are all nodes down?".
+
+    For each question, this is the rank of the node that last answered no. It probably still does, so it is asked first.
+    """
 
 
 class _AssignmentCache:
@@ -406,7 +409,7 @@ class BadLossRecord:
     at: float
     loss: BadLoss
     repeated_in: int = 0
-    """The last attempt that has sent an update on this loss, or 0. It is 2 if attempt 2 meets attempt 1's NaN again."""
+    """The last attempt that has reported on this loss again, as when attempt 2 meets attempt 1's NaN; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,7 +441,7 @@ class PendingStop:
     """How long that signal waits for the script's next save."""
 
     def as_kill(self) -> "PendingStop":
-        """Return the same request with the workers killed instead of stopped gracefully."""
+        """Return the same request, but with the workers killed within 2 s instead of stopped gracefully."""
         return PendingStop(self.what, End.KILL, 2.0, self.why, self.timed_out, self.by_force)
 
 
@@ -600,7 +603,10 @@ class Job:
     skipped_data: dict[str, str] = field(default_factory=dict)
     """For a quarantined step of Trainer or Lightning, which rank has raised on which data."""
     step_before_lifted: int | None = None
-    """Where the next resume goes back to: 40 if step 41 was skipped for bad data, and the cause has proved a bug."""
+    """The step that the next resume goes back to, so that it trains on data that was wrongly skipped.
+
+    It is 40 if zrun has skipped step 41 for bad data, and the error has then proved to be a bug.
+    """
     quarantined: list[str] = field(default_factory=list)
     quarantine_lifted: list[str] = field(default_factory=list)
     setup_done: dict[str, str] = field(default_factory=dict)
@@ -679,7 +685,11 @@ class Job:
 
     @property
     def newest_checkpoint(self) -> CheckpointRecord | None:
-        """The checkpoint that a resume would use. One is void if a later attempt has trained from an earlier step."""
+        """The checkpoint that a resume would use.
+
+        A checkpoint is void if a later attempt has trained from an earlier step. Say that attempt 1 has saved steps 100
+        and 200, and attempt 2 has gone back to step 100. Step 200 then belongs to an abandoned history.
+        """
         starts = [(attempt.number, attempt.resumed_step or 0) for attempt in self.attempts if attempt.first_step]
         valid = [
             saved

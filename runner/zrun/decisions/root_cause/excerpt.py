@@ -29,9 +29,11 @@ _ZRUN_DIRS: Final = tuple(folder(root) for root in zrun.__path__)
 
 
 def _user_code(traceback: str | None, where: str | None) -> UserCode:
-    """Return the matcher for a traceback in which the rank's node has found the user's line `where`.
+    """Return the object that tells the user's files from those of libraries in this traceback.
 
-    Only that node can look into a folder named torch. So here, one is torch itself unless it holds that line.
+    A folder such as /src/torch/ may be a source build of torch, or a part of the user's project. The coordinator cannot
+    look into it, but the rank's node could when it chose `where`. So the folder is the user's if it contains `where`,
+    or if no frame matches `where`. Otherwise it is torch.
     """
     places = [*_PLACE.findall(traceback or ""), *_DUMPED.findall(traceback or "")]
     user_files = [file for file, line, *_ in places if f"/{file}:{line}".endswith(f"/{where}")]
@@ -82,7 +84,8 @@ def raising_file(traceback: str | None) -> str:
 def raised_at(traceback: str, where: str) -> bool:
     """Return whether the line `where` started the chain, by itself or through the standard library.
 
-    torch and other packages also raise for their settings, and from signal handlers that may interrupt any line.
+    An error from inside torch or another package does not count, because the calling line may be innocent. The package
+    may have rejected one of its settings, or have raised from a signal handler, which can interrupt any line.
     """
     places = _PLACE.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
     user_code = _user_code(traceback, where)

@@ -95,8 +95,8 @@ def _create_run(job_file: JobFile) -> RunFolder:
 
 
 def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) -> None:
-    # A run that began with a seed stays seeded, or its random splits would change.
     """Have the coordinator resume the run with the job file's current settings."""
+    # A run that began with a seed stays seeded, or its random splits would change.
     spec = keep_seeding(job_file.spec, read_json(folder.spec_json))
     runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)

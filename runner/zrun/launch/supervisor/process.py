@@ -80,7 +80,8 @@ class Child:
     def died(self, code: int | None, *, short_s: float, now: float) -> None:
         """Record an exit and schedule the restart. `code` is None for an adopted process.
 
-        The delay doubles with each exit. It is reset after a life of at least `short_s` that ended in no early crash.
+        The delay doubles with each exit. It is reset if the process has lived for at least `short_s`, unless
+        crash_loop.py counts the exit as a crash soon after the start.
         """
         if self._process is not None and code is not None:
             self._process.returncode = code  # reaped here, not by subprocess

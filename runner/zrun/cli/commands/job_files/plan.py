@@ -67,7 +67,7 @@ def build_benchmark_job(spec: JobSpec) -> JobSpec:
     """Build the benchmark job for the nodes of `spec`, without secrets or notifications."""
     return replace(
         spec,
-        name=f"{spec.name[:56].rstrip('-')}-links",
+        name=f"{spec.name[:56].rstrip('-')}-links",  # a job's name has at most 63 characters
         run=list(BENCHMARK_ARGS),
         setup=None,
         secrets=[],

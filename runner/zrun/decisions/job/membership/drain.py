@@ -40,6 +40,7 @@ def drain_nodes(context: EventContext) -> None:
         return
 
     if unhealthy:
+        # The incident names the first of the nodes. No rank has failed, so its verdict has no failures to list.
         node, why = min(unhealthy.items())
         incident = context.open_incident(FaultClass.HARDWARE, f"node {node}: {why}")
         because = ("the node reported this before any rank failed",)
