@@ -12,7 +12,7 @@ success. Otherwise it has a dictionary for each rank:
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
@@ -191,16 +191,28 @@ def _possible_faults(spec: JobSpec) -> list[str]:
     return ["kill", "hang"] if ends_hangs else ["kill"]
 
 
+class _FaultCheck(NamedTuple):
+    description: str
+    incident_class: str
+    """The class with which zrun should report the fault."""
+    remedy: str
+    skip_reason: str
+
+
 _FAULTS: Final = {
-    "kill": ("a kill", "crash", _PLAIN_RESTART, "restarts are off"),
-    "hang": (
-        "a stuck kernel",
-        "hang",
-        "--set watchdog.on_hang=notify only reports hangs, and --set disable_hooks=device-monitor leaves the GPU alone",
-        "these settings do not end a hang on the GPU",
+    "kill": _FaultCheck(
+        description="a kill", incident_class="crash", remedy=_PLAIN_RESTART, skip_reason="restarts are off"
+    ),
+    "hang": _FaultCheck(
+        description="a stuck kernel",
+        incident_class="hang",
+        remedy=(
+            "--set watchdog.on_hang=notify only reports hangs, and "
+            "--set disable_hooks=device-monitor leaves the GPU alone"
+        ),
+        skip_reason="these settings do not end a hang on the GPU",
     ),
 }
-"""Each fault's description, its expected incident class, the workaround if the check fails, and its skip reason."""
 
 
 def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[CheckResult]:
@@ -213,19 +225,20 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
     }
     attempts = {attempt["attempt"]: attempt for attempt in session.verdict.get("attempts", ())}
 
-    for number, (fault, (description, expected_class, way_out, skip_reason)) in enumerate(_FAULTS.items(), 1):
+    for number, (fault, check) in enumerate(_FAULTS.items(), 1):
+        description = check.description
         incident = incidents.get(number)
         resumed = attempts.get(number + 1, {}).get("resumed_from")
         if fault not in faults:
-            yield _skipped(fault, f"{description}, because {skip_reason}")
+            yield _skipped(fault, f"{description}, because {check.skip_reason}")
         elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
             yield _skipped(fault, f"{description}, because the job did not get that far")
-        elif incident is None or (incident["class"], incident["ranks"]) != (expected_class, [rank]):
+        elif incident is None or (incident["class"], incident["ranks"]) != (check.incident_class, [rank]):
             if incident:
                 report = f"reported as: {incident['headline']}"
             else:
                 report = f"not reported: {session.error or 'it ended'}"
-            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {report}", way_out)
+            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {report}", check.remedy)
         elif not resumed or (number == len(faults) and not session.ranks):
             # The next attempt has not resumed, or the training has not finished after the last fault.
             yield CheckResult(

@@ -22,8 +22,8 @@ def place_mirrors(peers: Sequence[Peer]) -> dict[int, int]:
         return {}
 
     ring = [node for nodes in by_host.values() for node in nodes]
-    most_nodes = max(by_host.values(), key=len)
-    largest_host = set(most_nodes)
+    nodes_of_largest_host = max(by_host.values(), key=len)
+    largest_host = set(nodes_of_largest_host)
     substitutes = cycle(node for node in ring if node not in largest_host)
 
     holders = {}

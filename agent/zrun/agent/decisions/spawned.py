@@ -178,27 +178,22 @@ class SpawnedGroup:
 
     @property
     def is_idle(self) -> bool:
-        """Whether standing still is no hang, because the ranks may be waiting for work or for their end.
-
-        The first case that applies decides:
-
-            the script has ended or paused a rank, or all have left   idle
-            all ranks stand in a collective                           a hang: they wait for each other
-            a rank has completed no step yet                          idle, unless the script trains here and is blocked
-            the script is a member, or waits for this group           a hang
-            all ranks are still in the group, and one is blocked      a hang
-            otherwise                                                 idle
-        """
+        """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
         active = self.active
         if self.sent_signals or not active or any(map(self._is_paused, active)):
-            return True
+            return True  # the script has ended or paused a rank, or all have left
         if len(active) == self.size and all(map(_is_in_collective, active)):
-            return False
+            return False  # the ranks wait for each other
 
-        if not all(map(last_step, self.members.values())):
-            return not (self.includes_script and last_step(self.script) and _is_waiting(self.script))
+        have_all_trained = all(map(last_step, self.members.values()))
+        if not have_all_trained:
+            # A rank without a step may be a server. That is a hang only if it blocks the script's own training.
+            is_script_blocked = self.includes_script and last_step(self.script) and _is_waiting(self.script)
+            return not is_script_blocked
         if self.includes_script or (self._holds_up_script and not self.has_successor):
-            return False
+            return False  # the script cannot go on until this group does
+
+        # The script is busy elsewhere. The group hangs only if all ranks are still in it, and one of them is blocked.
         is_any_blocked = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
         return len(active) < self.size or not is_any_blocked
 

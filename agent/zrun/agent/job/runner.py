@@ -173,7 +173,7 @@ class JobRunner(Job):
 
         if attempt is not None and state.doing != Doing.IDLE:
             # This recreates the attempt's directory if the script has deleted it.
-            self.storage.restore(attempt.paths, min(attempt.ranks))
+            self.storage.restore(attempt.paths, first_rank=min(attempt.ranks))
             attempt.logs.poll()
             # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
             attempt.heartbeats.activity.store_port = state.record.port

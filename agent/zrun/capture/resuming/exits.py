@@ -52,9 +52,7 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
     if isinstance(error, RefusalError):
         refuse_resume(rank, error)
 
-    is_of_storage = isinstance(error, OSError) and not isinstance(error, _LASTING)
-    is_fault = is_of_storage or isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt))
-    if is_fault or _is_lost_peer(error) or device_error_code(message_of(error)) is not None or _is_interrupted(rank):
+    if _may_not_recur(error) or _is_interrupted(rank):
         _exit(rank, error)
 
     traceback.print_exception(error)
@@ -75,6 +73,15 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
     # has added. `hooks.refusal` returns an error in those cases, which the restart layer handles.
     if has_succeeded and not _is_interrupted(rank) and hooks.refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
+
+
+def _may_not_recur(error: BaseException) -> bool:
+    """Whether the error comes from outside the script's code, as from the storage, another rank or the GPU."""
+    if isinstance(error, OSError) and not isinstance(error, _LASTING):
+        return True
+    if isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt)):
+        return True
+    return _is_lost_peer(error) or device_error_code(message_of(error)) is not None
 
 
 def _is_interrupted(rank: RankContext) -> bool:

@@ -80,7 +80,7 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
     viewer = Viewer(own, {})
     value = next((scope for scope in scopes if scope.name == route[0]), MISSING)
     for step in route[1:]:
-        if value is MISSING or atoms.encode(value) is not MISSING:
+        if value is MISSING or _is_atom(value):
             return MISSING
         view = viewer.view(value)
         if type(step) is int:
@@ -88,6 +88,11 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
         else:
             value = view.members.get(str(step), MISSING)
     return value
+
+
+def _is_atom(value: Any) -> bool:
+    """Whether this is an immutable value such as a number, through which no route can lead."""
+    return atoms.encode(value) is not MISSING
 
 
 class _ComponentSearch(Walker):
@@ -118,7 +123,7 @@ class _ComponentSearch(Walker):
     def members(self, entry: Found) -> Mapping[str, Any] | None:
         value = entry.value
         is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
-        if is_data or atoms.encode(value) is not MISSING:
+        if is_data or _is_atom(value):
             return None
         with suppress(UnseenError):  # the Viewer cannot look into this value, which the first save will report
             view = self._viewer.view(value)

@@ -33,7 +33,8 @@ def extra_arguments(rank: RankContext) -> list[str]:
     if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
         return []
     arguments = _on_this_node(rank)
-    if int(env.of_rank("GROUP_WORLD_SIZE") or 1) > 1:
+    node_count = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
+    if node_count > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
 
     if rank.rank == 0 and arguments:

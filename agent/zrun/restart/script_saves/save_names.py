@@ -35,15 +35,20 @@ class SaveNames(NamedTuple):
 def names_of(save: Save, saves: Sequence[Save]) -> SaveNames:
     """Return the names of `save`, which is one of the job's `saves`."""
     files = save.state_files
-    tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
-    folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
+    # DeepSpeed writes out/latest beside out/global_step20/, and must be given out/ to resume.
+    latest_files = [path for path in save.files if path.name == "latest"]
+    folder = Path(os.path.commonpath([path.parent for path in (*files, *latest_files)]))
     full_file = _full_file(save)
     main_file = full_file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
 
-    if tags or _has_to_itself(save, folder, saves):
-        path = main_file if full_file is not None and _stands_alone(full_file, folder) else folder
-        return SaveNames(path, folder, full_file, _number([folder.name, main_file.stem], save.id.step))
-    return SaveNames(main_file, folder, full_file, _number([main_file.stem], save.id.step))
+    if not latest_files and not _has_own_folder(save, folder, saves):
+        # As with out/ckpt-20.pt, only the file's name identifies the save.
+        return SaveNames(main_file, folder, full_file, _number([main_file.stem], save.id.step))
+
+    path = folder
+    if full_file is not None and _stands_alone(full_file, folder):
+        path = full_file
+    return SaveNames(path, folder, full_file, _number([folder.name, main_file.stem], save.id.step))
 
 
 def _full_file(save: Save) -> Path | None:
@@ -63,7 +68,8 @@ def _full_file(save: Save) -> Path | None:
     return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
 
 
-def _has_to_itself(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
+def _has_own_folder(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
+    """Whether a save has created `folder` or it is named like a checkpoint, and no other save has state in it."""
     is_save_folder = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
     files_of_others = (path for other in saves if other is not save for path in other.state_files)
     return is_save_folder and not any(path.is_relative_to(folder) for path in files_of_others)

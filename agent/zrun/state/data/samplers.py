@@ -5,7 +5,7 @@ Every rank runs its own copy of the sampler and must get the same order.
 
 from array import array
 from copy import deepcopy
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler
@@ -45,8 +45,9 @@ def remarks(sampler: Any, size: int) -> list[str]:
     if _is_seekable(sampler) or size < LARGE:
         return []
     name = type(sampler).__qualname__
+    order_mib = size * 8 // 2**20
     text = (
-        f"{name} is iterated in full for each epoch and at each resume: {size:,} samples, {size >> 17} MiB on "
+        f"{name} is iterated in full for each epoch and at each resume: {size:,} samples, {order_mib} MiB on "
         "every rank; implement indices(epoch, start, count, seed) to avoid this"
     )
     return [text]
@@ -59,9 +60,9 @@ def _is_seekable(sampler: Any) -> bool:
 class SeekableOrder:
     """A sampler with `indices(epoch, start, count, seed)`: seeking costs nothing."""
 
-    def __init__(self, sampler: Any, samples: int, seed: int) -> None:
+    def __init__(self, sampler: Any, dataset_size: int, seed: int) -> None:
         self._sampler = sampler
-        self._samples = samples
+        self._dataset_size = dataset_size
         self._seed = seed
         self.size = len(sampler)
 
@@ -69,8 +70,13 @@ class SeekableOrder:
         indices = [int(index) for index in self._sampler.indices(epoch, start, count, self._seed)]
         if len(indices) != count:
             raise UsageError(f"the sampler's indices({epoch}, {start}, {count}, …) returned {len(indices)} samples")
-        _check_range(indices, self._samples)
+        _check_range(indices, self._dataset_size)
         return indices
+
+
+class _DrawnEpoch(NamedTuple):
+    epoch: int
+    order: "array[int]"
 
 
 class MaterializedOrder:
@@ -80,18 +86,18 @@ class MaterializedOrder:
     rejected if the orders differ, unless its state_dict() accounts for the difference.
     """
 
-    def __init__(self, sampler: Any, samples: int, seed: int) -> None:
+    def __init__(self, sampler: Any, dataset_size: int, seed: int) -> None:
         self._sampler = sampler
-        self._samples = samples
+        self._dataset_size = dataset_size
         self._seed = seed
 
         initial = deepcopy(sampler.state_dict()) if has_state_dict(sampler) else None
-        self._cached = (0, self._draw(0))
+        self._cached = _DrawnEpoch(0, self._draw(0))
         """The epoch that was drawn last, and its order."""
         if initial is not None:
             sampler.load_state_dict(initial)
-        self.size = len(self._cached[1])
-        if self._draw(0) != self._cached[1]:
+        self.size = len(self._cached.order)
+        if self._draw(0) != self._cached.order:
             raise UsageError(
                 f"{type(sampler).__qualname__} yields different orders for the same epoch and seeds, so a "
                 "resume would not be exact",
@@ -100,24 +106,24 @@ class MaterializedOrder:
 
     def state_dict(self) -> dict[str, Any]:
         """The order drawn last. It cannot be drawn again once the sampler has changed."""
-        return {"epoch": self._cached[0], "order": torch.frombuffer(self._cached[1], dtype=torch.int64)}
+        return {"epoch": self._cached.epoch, "order": torch.frombuffer(self._cached.order, dtype=torch.int64)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # Allocate an array of int64 ("q"), and fill it through a tensor that shares its memory.
         order = array("q", [0]) * len(state["order"])
         torch.frombuffer(order, dtype=torch.int64).copy_(state["order"])
-        self._cached = (state["epoch"], order)
+        self._cached = _DrawnEpoch(state["epoch"], order)
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
-        if self._cached[0] != epoch:
-            self._cached = (epoch, self._draw(epoch))
-            if len(self._cached[1]) != self.size:
+        if self._cached.epoch != epoch:
+            self._cached = _DrawnEpoch(epoch, self._draw(epoch))
+            if len(self._cached.order) != self.size:
                 raise UsageError(
-                    f"{type(self._sampler).__qualname__} yielded {len(self._cached[1])} samples for epoch "
+                    f"{type(self._sampler).__qualname__} yielded {len(self._cached.order)} samples for epoch "
                     f"{epoch}, but {self.size} for epoch 0",
                     "make all epochs the same length, or use a stream (docs/reference/loader.md)",
                 )
-        return self._cached[1][start : start + count].tolist()
+        return self._cached.order[start : start + count].tolist()
 
     def _draw(self, epoch: int) -> "array[int]":
         if callable(set_epoch := getattr(self._sampler, "set_epoch", None)):
@@ -134,12 +140,12 @@ class MaterializedOrder:
                 indices = array("q", self._sampler)
             except TypeError as error:
                 raise UsageError(f"{type(self._sampler).__qualname__} must yield integers: {error}") from error
-        _check_range(indices, self._samples)
+        _check_range(indices, self._dataset_size)
         return indices
 
 
-def _check_range(indices: "list[int] | array[int]", samples: int) -> None:
-    if indices and not (min(indices) >= 0 and max(indices) < samples):
+def _check_range(indices: "list[int] | array[int]", dataset_size: int) -> None:
+    if indices and not (min(indices) >= 0 and max(indices) < dataset_size):
         raise UsageError(
-            f"the sampler yields indices {min(indices)} to {max(indices)}, but the dataset has {samples} samples"
+            f"the sampler yields indices {min(indices)} to {max(indices)}, but the dataset has {dataset_size} samples"
         )

@@ -90,9 +90,9 @@ class Schedule:
         # If the old point still has the saved rate, the schedule does not depend on the size. A rising rate does not
         # show that, because most warm-ups have a fixed length anyway.
         is_fixed = math.isclose(point, old_point) and rate_at(point + 1) <= rate_at(point)
-        if is_fixed or (end is not None and max(point, target) >= end):
-            # Without an end, the lead stays constant.
-            end = None
+        has_no_room_to_shrink = end is not None and max(point, target) >= end
+        if is_fixed or has_no_room_to_shrink:
+            end = None  # the lead stays constant
         scheduler.last_epoch = target
         self.lead = None if point == target else Lead(point - target, target, end)
         return True

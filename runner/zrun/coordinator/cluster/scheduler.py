@@ -137,10 +137,12 @@ class Scheduler:
         ]
 
     def _is_present(self, node_entry: NodeEntry) -> bool:
-        """Return whether the node is connected or expected back; agents need longer after a coordinator restart."""
-        # The entry's `closed` is the time at which its connection ended.
-        away_s = 0.0 if node_entry.closed is None else self._cluster.silence.now - node_entry.closed
-        return away_s < (RETURN_S if node_entry.report is not None else RECONNECT_S)
+        """Return whether the node is connected or expected back."""
+        disconnected_at = node_entry.closed
+        away_s = 0.0 if disconnected_at is None else self._cluster.silence.now - disconnected_at
+        if node_entry.report is None:  # the coordinator has restarted, after which agents take longer to reconnect
+            return away_s < RECONNECT_S
+        return away_s < RETURN_S
 
     def _capacity(self, node_entry: NodeEntry) -> NodeCapacity:
         """Describe what the node offers. A capacity's `closed` says why no job may start there, or is empty."""

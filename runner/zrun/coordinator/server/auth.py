@@ -105,7 +105,9 @@ class AuthMiddleware:
 
         if scope["path"] in self._open_paths:
             return None
-        if grant is not None and not (by_cookie and scope["type"] == "websocket"):  # browsers cannot be agents
+        # WebSockets are for agents, so a browser's cookie does not open one.
+        is_browser_socket = by_cookie and scope["type"] == "websocket"
+        if grant is not None and not is_browser_socket:
             if is_allowed(grant, scope["type"], method, scope["path"]):
                 scope[GRANT] = grant
                 return None

@@ -135,8 +135,11 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
     job = context.job
     if job.over or not is_member(job, node.name):
         return
-    if job.stage in LEAVING and not (term_seen and _has_no_node_to_restart_on(job)):
-        return
+    if job.stage in LEAVING:
+        # A stop or a restart is already under way. The notice matters only if it makes that restart impossible.
+        becomes_preemption = term_seen and _has_no_node_to_restart_on(job)
+        if not becomes_preemption:
+            return
 
     detail = f": {node.leaving_why}" if node.leaving_why else ""
     if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:

@@ -6,7 +6,7 @@ traceback's text, so the frames are parsed from that. `where` is the user's line
 
 import re
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 import zrun
 from zrun.core.diagnosis.user_code import UserCode, folder
@@ -26,6 +26,13 @@ _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE
 _IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
 _ZRUN_DIRS: Final = tuple(folder(root) for root in zrun.__path__)
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
+
+
+class _Frame(NamedTuple):
+    file: str
+    line: str
+    function: str
+    code: str
 
 
 def _user_code(traceback: str | None, where: str | None) -> UserCode:
@@ -48,27 +55,33 @@ def excerpt(traceback: str | None, most: int = FRAMES, *, where: str | None = No
     """Return the innermost `most` user frames, outermost first, as `train.py:52 in main: loss = model(x)`."""
     frames = _root_frames(traceback or "")
     user_code = _user_code(traceback, where)
-    user_frames = [frame for frame, _ in groupby(frames) if user_code.has(frame[0])]  # pdb and recursion repeat frames
+    # pdb and recursion repeat a frame, and `groupby` drops those repeats.
+    user_frames = [frame for frame, _ in groupby(frames) if user_code.has(frame.file)]
     return [_format_frame(*frame) for frame in user_frames[-most:]]
 
 
 def library_call(traceback: str | None, where: str | None) -> str | None:
     """Return the function of a framework or another library in which the error arose, below the user's line."""
-    frames = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback or ""))]
+    frames = [(frame.file, frame.function) for frame in reversed(_root_frames(traceback or ""))]
     return _user_code(traceback, where).library_call(frames)
 
 
-def _root_frames(traceback: str) -> list[tuple[str, str, str, str]]:
-    """Return the file, line, function and code of each frame, outermost first."""
+def _root_frames(traceback: str) -> list[_Frame]:
+    """Return the frames of the first exception, or of a dump's crashed thread, outermost first."""
     if traceback.startswith("Fatal Python error"):
         # Unlike a traceback, faulthandler prints the innermost frame first.
-        return [(file, line, name, "") for file, line, name in reversed(_DUMPED.findall(_fatal_thread(traceback)))]
-    return _FRAME.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
+        dumped = reversed(_DUMPED.findall(_fatal_thread(traceback)))
+        return [_Frame(file, line, function, code="") for file, line, function in dumped]
+    return [_Frame(*fields) for fields in _FRAME.findall(_first_exception(traceback))]
+
+
+def _first_exception(traceback: str) -> str:
+    return _NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0]
 
 
 def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool:
     """Return whether a `raise` in user code started the chain, so that its message is not from torch."""
-    frames = _FRAME.findall(_NEXT_IN_CHAIN.split(traceback or "", maxsplit=1)[0])
+    frames = _FRAME.findall(_first_exception(traceback or ""))
     if not frames:
         return False
     file, _, _, code = frames[-1]
@@ -78,7 +91,7 @@ def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool
 def raising_file(traceback: str | None) -> str:
     """Return the file of the frame that started the chain, or ""."""
     frames = _root_frames(traceback or "")
-    return frames[-1][0] if frames else ""
+    return frames[-1].file if frames else ""
 
 
 def raised_at(traceback: str, where: str) -> bool:
@@ -87,14 +100,14 @@ def raised_at(traceback: str, where: str) -> bool:
     An error from inside torch or another package does not count, because the calling line may be innocent. The package
     may have rejected one of its settings, or have raised from a signal handler, which can interrupt any line.
     """
-    places = _PLACE.findall(_NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0])
+    places = _PLACE.findall(_first_exception(traceback))
     user_code = _user_code(traceback, where)
     # This is the (file, line) of the innermost frame in the user's code.
     place = user_code.innermost(places)
     if place is None or not f"/{place[0]}:{place[1]}".endswith(f"/{where}"):
         return False
 
-    functions = [(file, name) for file, _, name, _ in reversed(_root_frames(traceback))]
+    functions = [(frame.file, frame.function) for frame in reversed(_root_frames(traceback))]
     return user_code.library_call(functions, in_torch=True) is None
 
 

@@ -36,7 +36,11 @@ def drain_nodes(context: EventContext) -> None:
 
     unhealthy = _unhealthy(job)
     slow = _slow(job)
-    if not (unhealthy or slow) or len(find_replacements(job)) < max(1, len(unhealthy)):
+    if not unhealthy and not slow:
+        return
+    # Every unhealthy node needs a replacement. Slow nodes are replaced one at a time.
+    needed = len(unhealthy) if unhealthy else 1
+    if len(find_replacements(job)) < needed:
         return
 
     if unhealthy:
@@ -71,8 +75,11 @@ def replacements_wanted(job: Job) -> int:
     if job.stage not in ACTIVE_STAGES or forbids_restarts(job):
         return 0
     incident = job.open_incident
-    suspect = incident is not None and (incident.fault is FaultClass.HARDWARE or propose_move(job, incident))
-    return max(len(_unhealthy(job)), int(bool(suspect or _slow(job))))
+    # `propose_move` suspects a node on which the same failure has occurred in two attempts in a row.
+    blames_node = incident is not None and (incident.fault is FaultClass.HARDWARE or propose_move(job, incident))
+    if unhealthy := _unhealthy(job):
+        return len(unhealthy)
+    return 1 if blames_node or _slow(job) else 0
 
 
 def _unhealthy(job: Job) -> dict[str, str]:
@@ -88,5 +95,8 @@ def _unhealthy(job: Job) -> dict[str, str]:
 
 def _slow(job: Job) -> list[NodeAssignment]:
     """Return the slow nodes, except at a node rank whose node has been replaced for slowness before."""
-    assignments = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
+    if job.current is None:
+        return []
+    # `assignment_of` returns None for a node that is not part of the attempt.
+    assignments = filter(None, map(job.current.assignment_of, job.current.slow))
     return [assignment for assignment in assignments if assignment.node_rank not in job.spent.replaced_stragglers]
