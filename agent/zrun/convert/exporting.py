@@ -1,8 +1,8 @@
 """Exports a checkpoint for `from_pretrained`, `load_state_dict` or `torch.distributed.checkpoint.load`.
 
 A checkpoint consists of *components*, such as `model`, `optimizer` or `model:critic`. `StateDicts` rebuilds the state
-dict of each. Its `stages` has the names of the whole models, and its `models` also those of single pipeline stages. The
-tensors are read only as they are written, by `materialize`.
+dict of each. A pipelined model is saved as one component per stage, so `StateDicts.stages` maps each whole model's name
+to its components, which `StateDicts.models` lists. The tensors are read only as they are written, by `materialize`.
 """
 
 import re

@@ -1,8 +1,11 @@
 """Detects edits to the user's source files and settings between two attempts of a job.
 
 The first rank of each node keeps a *record* in the run directory, which maps each file to its digest. Before the script
-runs, `watch` compares the previous attempt's record with the files, and reports each edit. Then `Sources.poll` adds the
-modules that the script imports, and the audit hook of `install` passes on the files that it reads and writes.
+runs, `watch` compares the previous attempt's record with the files, and reports each edit. While the script runs, a
+`Sources` object adds to the record the modules that it imports, and the settings files that it reads.
+
+A script may also read a file that it rewrites itself, such as progress.json. That is no edit by the user, so every rank
+marks the files that it writes, and the next attempt ignores their changes.
 """
 
 import os
@@ -20,10 +23,11 @@ from zrun.watch.rank.context import RankContext
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
 
 _watched: list[Sources] = []
-"""This rank's `Sources` if it is the first rank of its node, which records the digests."""
+"""Holds this process's `Sources` if it is the first rank of its node, and is empty otherwise."""
 _writers: list[Sources] = []
-"""This rank's `Sources` on any rank. It marks the files that the script writes, whose changes are no edits."""
+"""Holds this process's `Sources` on every rank, once `watch` has run."""
 _edited: list[str] = []
+"""The files that have changed since the previous attempt."""
 
 
 def watch(rank: RankContext, arguments: Sequence[str]) -> None:
@@ -35,20 +39,23 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         return
     with Guard("the source file audit", rank.warn):
         # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
-        named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
-        watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named, marks_new_files=rank.rank == 0)
-        _writers[:] = [watched]
+        named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+        # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
+        rank_sources = Sources(
+            sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named_files, marks_new_files=rank.rank == 0
+        )
+        _writers[:] = [rank_sources]
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return
 
-        edited = watched.edited()
+        edited = rank_sources.edited()
         _edited[:] = edited
         if "code" not in rank.settings.allow_changed:
             for file in edited:
                 FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
-        watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
-        rank.pollers.append(watched.poll)
-        _watched[:] = [watched]
+        rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
+        rank.pollers.append(rank_sources.poll)
+        _watched[:] = [rank_sources]
 
 
 def was_edited() -> bool:
@@ -58,15 +65,17 @@ def was_edited() -> bool:
 
 def writes_to(folder: Path) -> None:
     """Record the output folder of the current training."""
-    for watched in _watched:
-        watched.writes_to(folder)
+    for rank_sources in _watched:
+        rank_sources.writes_to(folder)
 
 
 def install(patches: Patches, rank: RankContext) -> None:
+    """Pass the files that the script reads and writes to this rank's `Sources`."""
+
     def audit(event: str, args: tuple[Any, ...]) -> None:
         """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
         is_open = event == "open"
-        if rank.child or not _writers:
+        if rank.child or not _writers:  # a fork of the rank, or the script has not started yet
             return
         name = args[0] if is_open else args[1]  # the target of a rename
         if not isinstance(name, str | os.PathLike):

@@ -94,6 +94,7 @@ def _instrument_torch(rank: RankContext) -> None:
     from zrun.watch.native import crc32
     from zrun.watch.steps.first_steps import FirstSteps
 
+    # With torch imported, collectives could go unrecorded. The recorder raises the flag again when it is installed.
     if not recorder.is_installed():
         rank.lower_flag(Flag.RECORDER)
     with Guard("native CRC-32", rank.warn):

@@ -89,7 +89,7 @@ class Sweep:
     """Notices what no report announces, such as a node that has fallen silent or a deadline that has passed.
 
     loop.py calls `run` periodically. What it finds becomes an event, on which the job's machine decides. A parameter
-    named `silence` is the present time on the silence clock (jobs/clock.py).
+    named `silence_now` is the present time on the silence clock (jobs/clock.py).
     """
 
     def __init__(
@@ -139,7 +139,9 @@ class Sweep:
         """Return the nodes that are disconnected, or have been silent for half (ABSENT) of the shortest lease."""
         cluster = self.cluster
         absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
-        if since_sweep_s >= absent_s:  # this process stalled, so no agent was in contact
+        # If this process has itself stalled that long, it has heard no node. Mark all as absent until now, so that the
+        # review of leases does not take any of them for a witness of that time.
+        if since_sweep_s >= absent_s:
             for node_entry in cluster.table.nodes.values():
                 node_entry.absent_at = silence
 
@@ -203,7 +205,7 @@ class Sweep:
                 cluster.emit(job.id, TimerFired())
 
     def _review_leases(self, quiet: set[str]) -> None:
-        """Correct the marks in this module's docstring by what a job's other nodes report.
+        """Use the reports of a job's other nodes to tell whether its `quiet` nodes can still be training.
 
         `review_leases` itself journals an extension for each quiet node that may still train. It returns the nodes that
         are proved to be down, which are declared silent here, without waiting for their leases to expire.
@@ -356,5 +358,6 @@ class Sweep:
             for event in derive_events(
                 job.id, job.journaled, node_entry, self.cluster.table, assigned, self.cluster.clock.now()
             ):
+                # NodeHeard would say that the node has just reported, which it has not.
                 if not isinstance(event, NodeHeard):
                     self.cluster.emit(job.id, event)

@@ -64,10 +64,11 @@ def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     # T is the state of a process that a signal has stopped.
     if (rows["phase"] != Phase.STEP).any() or (rows["state"] == b"T").any():
         return None
+    # Every rank must have all of the healthy flags, and none of the unhealthy ones.
     if (flags & (_UNHEALTHY_FLAGS | _HEALTHY_FLAGS) != _HEALTHY_FLAGS).any():
         return None
 
-    # Where collectives are recorded, they count as progress too.
+    # A rank is quiet since its last heartbeat (`age`) or, if it has recorded any, its last collective (`coll_age`).
     recorded = (flags & int(RowFlag.RECORDER) != 0) & (rows["seq"] > 0)
     quiet = np.where(recorded, np.minimum(rows["age"], rows["coll_age"]), rows["age"])
     return RowSummary(float(quiet.max()), float(rows["step_s"].max()), int(rows["step"].max()))
@@ -102,8 +103,9 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
 
     now = cluster.clock.now()
     watch = job.watch
-    rows = {row.rank: row for rows in rows_by_node.values() for row in rows}
+    rows = {row.rank: row for node_rows in rows_by_node.values() for row in node_rows}
     reports = [report for node in rows_by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
+    # `group` is normally 0. If the script starts its own ranks, as with mp.spawn, it numbers their process groups.
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
     # The ranks of an idle group may be waiting for work, so their time does not count as a stall.
     detector.is_idle = any(report.group_is_idle for report in reports)
@@ -114,8 +116,8 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         _clear_suspicion(cluster, job, "some ranks have left the training step")
         return
 
-    node_of_rank = {row.rank: node for node, rows in rows_by_node.items() for row in rows}
-    # On the silence clock, so that a stall of this process does not make every row look stale.
+    node_of_rank = {row.rank: node for node, node_rows in rows_by_node.items() for row in node_rows}
+    # The silence clock leaves out this process's own stalls, which would otherwise make every row look stale.
     report_age_s = {
         rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in node_of_rank.items()
     }
@@ -141,9 +143,11 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         standings=positions_by_rank,
         errors=errors,
     )
-    # `detector.standing` is the suspicion that has not been withdrawn.
+
+    # The ranks' stacks arrive only after a suspicion has been journaled. So the suspicion that still stands is examined
+    # again, and journaled once more if it has gained a source line.
     if not events and detector.standing is not None and job.journaled.suspected is not None:
-        events = [detector.standing]  # its source line may have arrived since
+        events = [detector.standing]
     for event in events:
         full_event = event
         if isinstance(event, Suspected):
@@ -153,6 +157,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         if _is_new(job, full_event):
             cluster.emit(job.id, full_event)
 
+    # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
     if detector.standing is None and now - watch.since >= SETTLED_S:
         _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
     check_stragglers(cluster, job, rows, node_of_rank, reports)

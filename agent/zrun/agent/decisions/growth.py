@@ -10,9 +10,9 @@ For example, a job has 80 GB of room at its first step, and leaks 10 GB an hour:
     2.7 h   1/3 of the room    from now on, an out-of-memory error is blamed on the leak (BLAME_SHARE)
     4 h     1/2 of the room    a warning that 4 h are left, unless the job will end sooner (WARN_SHARE)
 
-trend.py does the fitting. A `Track` is the history of one amount, as parallel lists with an index for each *point* in
-time. A `Trend` is a window of steady growth between the points `first` and `last`. It began with `first_room`, has
-`taken` some of that, and is expected to take `to_come` more.
+trend.py does the fitting. Its `Track` is the history of one amount: the parallel lists `times`, `steps`, `used` and
+`room`, whose indices are called *points*. Its `Trend` is a window of steady growth from point `first` to point `last`.
+After the 4 h above, the trend has a `first_room` of 80 GB, and has `taken` 40 GB.
 """
 
 from bisect import bisect_left
@@ -35,7 +35,7 @@ _NO_GROWTH: Final = 0.01
 """A change by less than this share of the limit is no growth."""
 _WARN_PARTS: Final = 6
 _BLAME_PARTS: Final = 4
-"""The number of parts into which a window is split. Its floor must rise from each part to the next (trend.py)."""
+"""A window is split into this many parts. Its growth is steady if the lowest use rises from each part to the next."""
 _WARN_AFTER_S: Final = 8.0
 _WARN_POINTS: Final = 18
 """The fewest points in a window for a warning. With fewer, noise alone may rise from each part to the next."""
@@ -94,9 +94,11 @@ class _Watched:
     def add(self, sample: Sample, reading: Reading) -> None:
         self.latest = reading
         track = self.track
+        # A track merges its points as they age, which would blur the growth that has led to the limit. So while the use
+        # stays at the limit, no point is added, and only the time of the last one advances.
         is_stuck = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
         if is_stuck and reading.room <= _NO_ROOM * reading.limit:
-            track.times[-1] = sample.at  # more points would push the growth that led here into the coarse past
+            track.times[-1] = sample.at
             return
         track.add(sample.at, sample.step, reading.used, reading.room)
         for holder in {*self.shares, *reading.shares}:
@@ -104,7 +106,10 @@ class _Watched:
             self.shares.setdefault(holder, Track()).add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
 
     def is_stuck_at_limit(self, point: int, final_used: int) -> bool:
-        """Whether all growth was over at this point. A process may then swap, retry or hang long before it fails."""
+        """Whether the room was used up at `point`, and the use had already reached about `final_used`.
+
+        A process may swap, retry or hang in that state for a long time before it fails.
+        """
         limit = self.latest.limit
         return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final_used - _NO_GROWTH * limit
 
@@ -157,6 +162,7 @@ class GrowthDetector:
         """Return the growth to warn of, from the longest window that justifies a warning."""
         track = watched.track
         last = len(track.times) - 1
+        # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
         least_growth = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
         for trend in track.trends(last, _WARN_PARTS, least_growth):
             # The second estimate is the lower one if the window had peaks, such as evaluations, which will recur.
@@ -172,6 +178,7 @@ class GrowthDetector:
 
             growth = self._describe(watched, trend, room, _WARN_PARTS)
             in_workers = growth.role is Role.LOADER
+            # Until it has taken its share of the room, the growth may still be a cache.
             if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
                 continue
             if in_workers and _was_as_high_before(track, trend):
@@ -198,7 +205,7 @@ class GrowthDetector:
         for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
             outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
             if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
-                # The last of the room may have gone between two samples.
+                # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
                 unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
                 growth = self._describe(watched, trend, room, _BLAME_PARTS)
                 return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unsampled_growth))
@@ -243,8 +250,9 @@ def _spans_steps(track: Track, trend: Trend) -> bool:
 
 def _was_as_high_before(track: Track, trend: Trend) -> bool:
     """Whether the use was about as high before this trend, as when loader workers fill up again in each epoch."""
-    earlier = max(track.used[: trend.first], default=0)
-    return earlier >= track.used[trend.last] - trend.taken / 5
+    earlier_peak = max(track.used[: trend.first], default=0)
+    # "About" means within a fifth of the trend's growth: after a rise from 10 to 60 GB, an earlier 50 GB is enough.
+    return earlier_peak >= track.used[trend.last] - trend.taken / 5
 
 
 def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:

@@ -46,7 +46,7 @@ class DeferredLog:
                 self._late = None
             else:
                 self.append(parts)
-        if self._late is not None:
+        if self._late is not None:  # the repeated append has stalled or failed too
             raise StorageStalledError
 
     def append(self, parts: list[bytes]) -> None:

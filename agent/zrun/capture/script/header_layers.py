@@ -78,6 +78,7 @@ def _carries_variables(code: CodeType) -> bool:
     """
     function = syntax.source_of(code.co_filename).scope_of(code)
     if not isinstance(function, ast.FunctionDef):
+        # Without a definition to read, assume that it does, unless it is a mere generator expression.
         return code.co_name != "<genexpr>"
 
     from_first_yield = list(itertools.dropwhile(lambda statement: not yields(statement), function.body))

@@ -1,7 +1,7 @@
-"""Digests of large values, such as a data set in memory. One that training does not change is not saved.
+"""Tells by digests whether training has changed a large variable of the script, such as a data set in memory.
 
-A resume then requires that the set-up has produced the same value. A sample could miss a change, so each state has a
-digest of the whole. That takes time, which counts towards the cost of the snapshot.
+If it has not, a save stores only the digest, and a resume checks that the script's set-up has produced the same value.
+A sample could miss a change, so each save digests the whole value. That time counts towards the cost of the snapshot.
 """
 
 import marshal
@@ -22,13 +22,18 @@ from zrun.watch.objects import digests
 LARGE_BYTES: Final = 1 << 20
 _LEAST_ITEMS: Final = 64
 _LARGE_WEIGHT: Final = 20_000
+"""A container is large if it has at least `_LEAST_ITEMS` items, and takes longer to walk than this many numbers."""
 _OBJECT_WEIGHT: Final = 10
-"""The weight of a value is about the number of scalars that could be walked in the same time."""
+"""Visiting one object takes about as long as visiting this many numbers."""
 _SAMPLED: Final = 128
+"""About how many items of a container are in its sample."""
 _CHUNK: Final = 512
+"""How many items of a container are serialized at a time."""
 _MAX_DEPTH: Final = 16
 _BYTES_PER_S: Final = 2e9
+"""The assumed speed of digesting a tensor or a string."""
 _CHEAP_S: Final = 0.02
+"""The total time that digests of whole values may add to the first step."""
 _MARSHAL_VERSION: Final = 2
 """The newest format of marshal whose bytes do not depend on reference counts. Nothing is ever loaded from them."""
 
@@ -60,7 +65,7 @@ class Digests:
         elif isinstance(value, (str, bytes)):
             cost_s = len(value) / _BYTES_PER_S
         else:
-            # It is timed twice, because a garbage collection may fall into one measurement.
+            # Time one chunk, and scale that to all. Take the faster of two runs, as one may meet a garbage collection.
             cost_s = min(_time_first_items(value), _time_first_items(value)) * max(1, len(value) / _CHUNK)
         self.cost_s += cost_s
         if self.cost_s < _CHEAP_S:
@@ -81,7 +86,11 @@ def is_large(container: Any) -> bool:
 
 
 def weight_of(value: Any, depth: int = 3) -> float:
-    """Estimate the size of a value from a few of its items."""
+    """Estimate the time to walk a value, in units of the time for one number.
+
+    256 characters count as one more unit, and so does each KiB of a tensor that is no parameter. A container is judged
+    by its first three items: a list of 1,000 pairs of numbers weighs 10 + 1,000 * (10 + 2).
+    """
     kind = type(value)
     if kind in digests.SCALARS:
         return 1 + len(value) / 256 if kind in {str, bytes} else 1
@@ -119,6 +128,7 @@ def _time_first_items(value: Any) -> float:
     began = time.thread_time()
     chunk = list(islice(dict.items(value) if isinstance(value, dict) else value, _CHUNK))
     crc32(_to_bytes(chunk))
+    # Besides digesting a large value, a save searches it for objects that are saved separately.
     parts.find(chunk, {})
     return time.thread_time() - began
 
@@ -159,10 +169,12 @@ def as_data(value: Any, depth: int = _MAX_DEPTH) -> Any:
 
     if digests.is_dense(value):
         return [str(value.dtype), list(value.shape), digests.checksum(value)]
+    # An atom is any other immutable value that has a JSON form, such as a range.
     if (atom := atoms.encode(value)) is not atoms.MISSING:
         return atom
     if has_rows(value):
         return digest(rows_of(value))
+    # An instance of a Python class has all its state in its __dict__ or its slots.
     if is_pure_python(kind) and (kind.__dictoffset__ or hasattr(kind, "__slots__")):
         return [kind.__qualname__, as_data(attributes_of(value), depth - 1)]
     raise NotDataError

@@ -76,6 +76,7 @@ def _raise(error: Exception, _arguments: list[str]) -> None:
 
 
 def _remember_write(event: FileEvent) -> None:
+    """Note the folder of each write, because the error of a write to an open file names no path."""
     if event.operation is Operation.WRITE:
         failed_writes.remember_folder(event.path.parent)
 
@@ -95,6 +96,8 @@ def _install(patches: Patches, rank: RankContext) -> None:
     rank.step_listeners.append(tracker.step_counted)
     training_of(rank).update_listeners.append(tracker.before_update)
     rank.pollers.extend((tracker.recorder.open_save.poll, tracker.appends.poll))
+
+    # An extra save must hide zrun's own file operations from the tracker, and listen to those of the script.
     extras = extra_saves_of(rank)
     extras.untracked = tracker.paused
     extras.file_listeners = tracker.listeners
@@ -102,15 +105,19 @@ def _install(patches: Patches, rank: RankContext) -> None:
     if not rank.spawned:  # for a worker that the script has spawned, its rank has done this
         with Guard("the search for a save that was cut off", rank.warn):
             _repair_earlier_output(tracker)
-            tracker.output.set_aside()  # only if the set-up has failed because its output folder exists
+            # If the previous attempt's set-up has failed because the output folder exists, this renames that folder.
+            tracker.output.set_aside()
     patches.listen(_audit)
 
 
 def _repair_earlier_output(tracker: Tracker) -> None:
-    """Clear up after a killed attempt: its renamed output folder, its extra save, and a save that was cut off."""
+    """Clear up what a killed attempt may have left half done. `insist` and `retry` repeat a call after an I/O error."""
+    # An output folder may still be renamed.
     reads.insist("the job's earlier output", tracker.output.recover)
+    # An extra save may have left its hidden folder, and files of the script that it had moved out of the way.
     extra_saves_of(tracker.rank).take_over(tracker.entries)
     shield.put_back_all(tracker.entries, tracker.rank.say)
+    # The script's own save may have been cut off, and the script must not resume from it.
     reads.retry(tracker.handover.set_aside_unfinished)
 
 
@@ -123,9 +130,11 @@ def session_begins() -> None:
         tracker.set_up_passed()
         with tracker.guard, tracker.paused():
             tracker.ledger.append("session")
-        if tracker.rank.spawned:  # the Session has another context, and its files are not the script's
+        # In a worker that the script has spawned, the Session creates a RankContext of its own. So tell the tracker's
+        # context that a Session counts the steps, and tell the agent to expect no steps in this heartbeat block.
+        if tracker.rank.spawned:
             training_of(tracker.rank).use_session()
-            tracker.rank.raise_flag(Flag.REPLACED)  # nor do its steps and phases reach this heartbeat
+            tracker.rank.raise_flag(Flag.REPLACED)
             if tracker.rank.rank == 0:
                 tracker.rank.warn(_SESSION_UNWATCHED)
 
@@ -139,7 +148,12 @@ def workers_have_stepped() -> bool:
 
 
 def refusal(error: BaseException | None) -> BaseException | None:
-    """Call when the script ends, with its error if any. Returns the error to report if zrun has more to try."""
+    """Call when the script ends, with its exception if any. Return an error to report in its place, or None.
+
+    A restarted script may refuse to train because its output folder exists, or because it rejects the value that zrun
+    has given its resume option. The returned error, a *refusal*, has zrun start the script again with the folder
+    renamed, or with another value.
+    """
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
             if replacement_error := _judge_end(tracker, error):
@@ -148,15 +162,15 @@ def refusal(error: BaseException | None) -> BaseException | None:
 
 
 def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException | None:
-    """Return a *refusal* if the script's end may be due to its output folder or to its resume option.
-
-    That is an error which has zrun restart the script with the folder renamed, or with another value for the option. An
-    error that the script has also raised after training is its own bug, and leads to no refusal.
-    """
+    """Return the refusal, if any. Otherwise record a failure after training began as the script's own bug."""
     resumption = tracker.resumption
+    # The exception of sys.exit(0) is no failure.
     failure = error if error is not None and exit_code_of(error) else None
+
+    # An earlier attempt has raised the same error after it had trained, so neither the folder nor the option causes it.
     if failure is not None and own_errors.is_recorded(tracker.entries, failure):
-        own_errors.record(tracker.ledger, failure, tracker.paused)  # it shows that the resume option has worked
+        # Recording it for this attempt too tells the next one that the resume option has worked.
+        own_errors.record(tracker.ledger, failure, tracker.paused)
         tracker.output.set_up_passed()
         return None
 

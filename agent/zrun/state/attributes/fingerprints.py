@@ -33,6 +33,8 @@ _MAX_BUFFER_BYTES: Final = 4 << 20
 
 
 class Rules(Protocol):
+    """What the caller knows about the training. `is_script` tells the user's classes from those of libraries."""
+
     def is_known(self, value: Any) -> bool:
         """Whether another part of zrun saves the value, so that its changes do not matter here."""
 
@@ -52,29 +54,36 @@ class Fingerprinter(Walker):
         self._rules = rules
 
     def sample(self, container: Any, budget: int) -> list[tuple[Any, Any]]:
-        """Return the items of a container to fingerprint, and fewer of them if the first one holds a tensor."""
-        first = None
+        """Return the (key, item) pairs of a container to fingerprint.
+
+        Tensors are costly to read, so fewer items are taken from a container of them. Its first leaf decides that.
+        """
+        first_leaf = None
         if container:
             _, first_item = items_of(container, 1)[0]
-            first = next(digests.leaves(first_item), None)
-        return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first) else budget)
+            first_leaf = next(digests.leaves(first_item), None)
+        return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first_leaf) else budget)
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
         return None if self._rules.is_known(tensor) else super().of_tensor(tensor)
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        """Fingerprint a value that is neither a container nor a tensor. None means that its changes are ignored."""
         if self._rules.is_known(value):
             return None
         if isinstance(value, nn.Module):
             return self.fingerprint(self._rules.tensors_of(value))
+
+        # The base class tells which object this is, usually by its id, and so notices only that it was replaced.
         identity = super().of_object(value, budget, nesting)
-        # `paths` has the objects that the walk has entered, whose attributes get fingerprints of their own.
+        # That is enough for an object in `paths`: the walk has entered it, and fingerprints each attribute separately.
+        # For a random generator, the base class has included the state.
         if id(value) in self.paths or is_generator(value) or not nesting:
             return identity
 
         is_iterator = isinstance(value, Iterator) and not isinstance(value, io.IOBase)
         if is_iterator and package_of(type(value)) not in _SERVICES:
-            return object()  # its position cannot be seen, so it counts as changed
+            return object()  # its position cannot be seen, so return a fingerprint that equals no other
         try:
             return identity, self.fingerprint(self._watched_in(value), budget // 2, nesting - 1)
         except Exception:  # such as a proxy whose target is gone
@@ -85,6 +94,7 @@ class Fingerprinter(Walker):
         if isinstance(value, FunctionType):
             return members_of(value) if is_user_module(value.__module__ or "") else None
         if self._rules.is_script(type(value)):
+            # An object with a state_dict() is saved through that method, so its attributes need no watching.
             return None if is_stateful(value) else attributes_of(value)
         if not is_watched(value):
             return None
@@ -113,7 +123,8 @@ def is_watched(value: Any) -> bool:
 
 
 def _digest_of_buffer(value: Any) -> int | None:
-    """Return a checksum of native memory, such as an `array.array` or a `multiprocessing.Value`."""
+    """Return a checksum of a buffer such as an `array.array`, the size of a large one, or None for any other value."""
+    # `may_hold` rules out plain values, such as numbers and strings.
     if may_hold(value) and not isinstance(value, CONTAINERS):
         with suppress(TypeError, ValueError, BufferError), memoryview(value) as view:
             return crc32(view.tobytes()) if view.nbytes <= _MAX_BUFFER_BYTES else view.nbytes

@@ -1,20 +1,14 @@
-"""Chooses the attributes to save: each one from its first change on.
+"""Chooses which attributes of the script's objects, such as a callback's counter, go into zrun's state.
 
-What stays unchanged, such as a vocabulary or a large frozen model, is left to the restarted script. A change shows in
-the attribute's *fingerprint*, which is compared with a *baseline* from before the first step.
+An attribute is saved from its first change on. One that stays unchanged, such as a vocabulary, is not saved, because
+the restarted script creates it again. Take a callback that sets `self.count = 0`, and adds 1 in each step:
 
-The `finder` lists the attributes by paths such as `callback.count`, and one such listing is a *survey*. *Start hooks*
-are the callbacks for the start of training and of an epoch. They run again after a restart. The *set-up* is what
-the script does before them.
+1. The script's set-up creates the callback. Then the *start hooks* run, which are the callbacks for the start of the
+   training and of an epoch. A restart repeats both.
+2. After each of these, `take_baseline` notes a fingerprint of the 0 under the attribute's path, `callback.count`.
+3. At the next save, `make_records` finds another fingerprint. That save and all later ones include the attribute.
 
-An attribute is saved even without a change if a restart might give it another value:
-
-    it has a state_dict(), or is a random generator    always
-    the caller's SaveRule selects it                   if it can be serialized
-    its value comes from the framework's checkpoint    if it can be serialized
-
-The last case arises if this process has resumed from Trainer's or Lightning's own checkpoint. A later resume from
-zrun's state does not load that one again.
+Both methods begin with a *survey*, in which the `finder` lists all attributes and the objects that own them.
 """
 
 from collections.abc import Callable, Collection
@@ -44,7 +38,7 @@ class AttributeSaver:
         self._finder = finder
         self._serializer = serializer
         self._framework_load = loaded
-        """What a load of the framework's checkpoint has set. A resume from zrun's state must bring that back too."""
+        """The attributes that were set when this process loaded Trainer's or Lightning's own checkpoint."""
         self._unsavable = unsavable
 
         self._baseline: dict[str, tuple[type, type, Any]] = {}
@@ -54,7 +48,7 @@ class AttributeSaver:
         self.paths_to_save: set[str] = set()
         """The paths that every state saves from now on."""
         self.left_to_hooks: set[str] = set()
-        """What a start hook has created, and cannot be saved. It is no loss if the hook creates it again."""
+        """The paths of values that a start hook has created, and that cannot be saved. The hook must recreate them."""
 
     def is_late(self, path: str, value: Any) -> bool:
         """Whether the object was created after the set-up and the start hooks, so that a restart would lack it."""
@@ -97,7 +91,10 @@ class AttributeSaver:
         return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
 
     def _comes_from_framework_load(self, entry: Found, fingerprint: Any) -> bool:
-        """Whether this process has read the value from the framework's checkpoint, or may have computed it from it."""
+        """Whether this process has read the value from the framework's checkpoint, or may have computed it from it.
+
+        A later resume from zrun's state does not load that checkpoint again, so zrun's state must have the value.
+        """
         return entry.path in self._framework_load.paths or self._framework_load.is_derived(entry, fingerprint)
 
     def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
@@ -117,12 +114,14 @@ class AttributeSaver:
         return True
 
     def _framework_would_restore(self, entry: Found) -> bool:
-        """Whether a load was seen to set this attribute of the script, or the script's load hooks mention it."""
+        """Whether a resume from the framework's own checkpoint would bring back this attribute of the script."""
+        # One sign is that such a load has set it. That does not count for a name that a framework's base class uses.
         belongs_to_framework = entry.key in self._finder.names(owner_of(entry)).inherited
         if entry.path in self._framework_load.paths and not belongs_to_framework:
             return True
 
-        # A load hook also mentions the methods that it calls, and objects whose attributes are judged one by one.
+        # The other sign is that a load hook mentions its name. But a hook also mentions the methods that it calls, and
+        # objects whose own attributes are judged one by one.
         is_mentioned = entry.key in self._finder.load_hook_names
         return is_mentioned and not callable(entry.value) and not self._finder.is_owner(entry.value)
 
@@ -158,7 +157,7 @@ class AttributeSaver:
                 continue
 
             addresses = set(map(address, tensors))
-            if "state" in record:
+            if "state" in record:  # the result of the object's state_dict(), which may be empty
                 is_needed = bool(record["state"])
                 addresses_in_state_dicts |= addresses - {0}  # 0 is that of any tensor without memory
             else:

@@ -15,9 +15,14 @@ def info_key(component: str) -> str:
 
 
 def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
-    """Return checkpoint values with each model's `shared` modules and wrapper `prefix`.
+    """Return a description of each model, to be stored in the checkpoint under its `info_key`.
 
-    The description of a Transformers model stands beside these, and those of any inside it under `inner_models`.
+    A description has those of these keys that apply:
+
+        "shared"         {"decoder": "encoder"}, if these two names refer to one module
+        "prefix"         "module.", if a wrapper puts that before the names of all tensors
+        "config", ...    the keys from `describe_pretrained`, if the model itself is a Transformers model
+        "inner_models"   {"backbone": {"config": ...}}, for the Transformers models inside it
     """
     values = {}
     for component, model in models.items():
@@ -26,13 +31,16 @@ def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
             index = index_module(model)
             if shared := shared_modules(index):
                 info["shared"] = shared
+
+            # The index lists the modules by name, and the root's name is "". If the root is a training engine, as
+            # under DeepSpeed without ZeRO, the user's model is its child `module`.
             root = index.modules[""]
             if "" in index.adapters and index.adapters[""].engine is root and "module" in index.modules:
-                info["prefix"] = "module."  # DeepSpeed without ZeRO keeps this name
+                info["prefix"] = "module."
 
             prefix = info.get("prefix", "")
             for name, description in describe_pretrained(index).items():
-                if name == prefix.rstrip("."):
+                if name == prefix.rstrip("."):  # the user's model itself
                     info |= description
                 else:
                     info.setdefault("inner_models", {})[name.removeprefix(prefix)] = description

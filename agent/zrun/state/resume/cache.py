@@ -5,8 +5,7 @@ keeps only one, writes it only while there is room, and deletes it once it is of
 before each timed checkpoint.
 
 Ranks and attempts tell each other of a full disk and of requested saves through the *ledger*, a record of events that
-the tracker of the script's files keeps. *Frozen* tensors, which training does not change, may be stored once beside the
-checkpoints. The checkpoints are `unshared` if the nodes do not see the same directory.
+the tracker of the script's files keeps.
 """
 
 from collections.abc import Sequence
@@ -76,11 +75,14 @@ class Cache:
         self._tracker = hooks.current()
 
         self._has_free_space = True
+        """Whether the last measurement of the disk has found enough room."""
         self._copies = 0
         """How many checkpoints the disk must have room for."""
         self._checkpoint_bytes = 0
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
+        """The kinds of ledger event that earlier attempts or this object have recorded."""
         self._full_disk = FullDisk(context, self._directory)
+        """Remembers that a write has really failed for lack of space, which a quota can cause despite free space."""
         self._awaits_first = settings.fresh
         """The job was started with --fresh, and zrun has not written a checkpoint since."""
 
@@ -97,6 +99,8 @@ class Cache:
         """Call once the checkpoints have been opened."""
         checkpoints = self._saver.checkpoints
         checkpoints.on_end = self.save_ended
+        # Frozen tensors, which training does not change, may be stored once beside the checkpoints. That copy is
+        # part of the cache too.
         if self._enabled and checkpoints.frozen is not None:
             checkpoints.frozen.treat_as_cache(
                 may_store=lambda: not self.was_full,
@@ -114,6 +118,7 @@ class Cache:
         self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
     def _check_room(self, disk: space.Room) -> None:
+        """Take a new measurement, and warn if it rules out timed checkpoints. `disk.needed` is the size of one."""
         self._checkpoint_bytes = disk.needed
         self._has_free_space = disk.fits(self._copies)
         if not self.admits():
@@ -125,9 +130,13 @@ class Cache:
 
     @property
     def counts_other_saves(self) -> bool:
-        """Whether a save of the framework stands in for a timed checkpoint."""
-        all_see_it = not self._saver.checkpoints.unshared
-        return self._enabled and all_see_it and not self._awaits_first and not sets_interval(self._context.settings)
+        """Whether zrun may skip a timed checkpoint because the framework has saved recently.
+
+        It may not if the user has set the interval, or before zrun's first checkpoint after --fresh.
+        """
+        # The checkpoints are `unshared` if the nodes do not see the same directory.
+        is_shared = not self._saver.checkpoints.unshared
+        return self._enabled and is_shared and not self._awaits_first and not sets_interval(self._context.settings)
 
     def admits(self) -> bool:
         """Examine the disk again, and return whether it has room for a timed checkpoint."""
@@ -146,9 +155,9 @@ class Cache:
         """Check the room again, and delete what the save supersedes. Runs on the thread that has written it."""
         if self._context.rank != 0:
             return
-        trains_on = not training_of(self._context).stops.requested()
+        training_continues = not training_of(self._context).stops.requested()
         had_room = self._has_free_space and not self.was_full
-        if trains_on and had_room and outcome.saved is not None:
+        if training_continues and had_room and outcome.saved is not None:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
 
         if not self._enabled:
@@ -161,6 +170,7 @@ class Cache:
         self._awaits_first = False
         # The save's own pruning spares the checkpoint that this attempt has resumed from. The cache does not need it.
         self._delete(Successor(saved.step), keep_newest=True)
+        # Once per job, tell the user of the checkpoint that nobody has asked for.
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():
                 self._record(_WRITTEN)
@@ -178,7 +188,8 @@ class Cache:
             return
 
         disposable: list[int] = []
-        # After a loss of NaN or infinity, the user may need the checkpoint. None means that no loss is known.
+        # Keep everything after a loss of NaN or infinity, because the user may want to go back to the checkpoint.
+        # `finite_loss` is False then. It is None if no loss is known, which is treated like a finite one.
         if recorder_of(self._context).finite_loss() is not False:
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
@@ -244,7 +255,8 @@ class Cache:
         if keep_newest:
             checkpoints = _superseded(checkpoints)
 
-        # The checkpoints of a Session have no such key.
+        # A Session's checkpoints are the user's, and no cache. They lack the key "training", the id of a training that
+        # zrun saves unasked.
         cached = [
             checkpoint
             for checkpoint in checkpoints

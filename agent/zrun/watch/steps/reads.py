@@ -5,9 +5,9 @@
     a request   `_next_index` takes one batch's indices from the sampler. With workers, requests run ahead of the reads.
     a read      `__next__` hands one batch to the script.
 
-It keeps a `PassRecord` for each iterator, which says which batch is being read and whether it can be training data. A
-feature calls `listen` with a `ReadListener`. The listeners nest like wrappers, in the order of `ORDER`: the first is
-called first before a read or request, and last after it.
+A feature calls `listen` with a `ReadListener`. Its functions get the `PassRecord` of the current *pass*, which is one
+iteration over the loader. It says which batch is being read, and whether it can be training data. The listeners
+nest like wrappers, in the order of `ORDER`: the first is called first before a read or request, and last after it.
 
 One read without workers calls the listeners' functions like this:
 
@@ -18,9 +18,7 @@ One read without workers calls the listeners' functions like this:
       failed                     in reverse, if the read has raised
       observe, after its yield   in reverse
 
-With workers, `prepare` and `request` are for a later batch. torch then numbers the requests of a *pass*, which is one
-iteration over the loader. `_send_idx` is the number of the next request, `_rcvd_idx` that of the next batch for the
-script, and `_task_info` has the requests whose batches the script has yet to get.
+With workers, `prepare` and `request` are for a later batch than the one that is being read.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -42,17 +40,25 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import Training, training_of
 
 ORDER: Final = (
-    # Continues the saved pass of a captured loop (capture/script/passes.py).
-    "loop-passes",  # after a resume it serves batches without a read, which the others must not count
-    # Seeds each batch (state/loaders/batch_seeding.py).
-    "batch-seeding",  # it hides the indices in a seeded request, so the others must have seen them
-    "loader-workers",  # saves and restores the workers' generators (state/loaders/worker_pools.py)
-    "batch-ids",  # names each batch (watch/pytorch/batch_ids.py)
-    "read-times",  # times each read (watch/pytorch/progress.py)
-    # Keeps known bad samples out of the training (restart/bad_samples.py).
-    "bad-samples",  # it replaces indices, so that those above record what is really read
-    "data-loader",  # shows the watchdog that the rank waits for data (watch/pytorch/progress.py)
-    "failing-sample",  # it finds the sample that bad-samples then reports
+    # Continues the saved pass of a captured loop (capture/script/passes.py). It comes first, because after a resume it
+    # serves batches without reading them, and the other listeners must not count those.
+    "loop-passes",
+    # Seeds each batch (state/loaders/batch_seeding.py). It wraps the indices in an object that carries the seed, so its
+    # `request` must run after those below, which need the plain indices.
+    "batch-seeding",
+    # Saves and restores the workers' generators (state/loaders/worker_pools.py).
+    "loader-workers",
+    # Names each batch (watch/pytorch/batch_ids.py).
+    "batch-ids",
+    # Times each read (watch/pytorch/progress.py).
+    "read-times",
+    # Replaces the indices of known bad samples (restart/bad_samples.py). Its `request` runs before those above, so
+    # that they record the samples that are really read.
+    "bad-samples",
+    # Shows the watchdog that the rank waits for data (watch/pytorch/progress.py).
+    "data-loader",
+    # Finds the sample that has made a read fail, which "bad-samples" then reports.
+    "failing-sample",
 )
 _READ: Final = "_BaseDataLoaderIter.__next__"
 _REQUEST: Final = "_BaseDataLoaderIter._next_index"
@@ -83,12 +89,12 @@ class PassRecord:
     is_empty: bool = False
     """Set by `prepare`: the pass ends without asking the sampler."""
     parts: dict[type, Any] = field(default_factory=dict)
-    """What the listeners know about the pass, by its class."""
+    """A listener may keep its own data about the pass here, as one object under that object's class."""
 
     def note_request(self, iterator: Any, indices: Any) -> None:
         """Record the indices that the iterator is about to load. A listener that replaces them calls this again."""
         kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
-        # Only an iterator with workers has this attribute.
+        # Only an iterator with workers numbers its requests. `_send_idx` is the number that this one will get.
         if hasattr(iterator, "_send_idx"):
             self.in_workers[iterator._send_idx] = kept
         else:
@@ -105,9 +111,9 @@ class ReadListener:
     request: Callable[[Any, PassRecord, Any], Any] | None = None
     """Called with the indices of a request. It returns those to load."""
     observe: Callable[[Any, PassRecord], Observation] | None = None
-    """Runs around a read, as in `Patches.observe`."""
+    """A generator that yields once. The read happens at the `yield`, which then returns (batch, exception)."""
     serve: Callable[[Callable[[Any], Any], Any], Any] | None = None
-    """Takes the place of a read and of its observers, as in `Patches.around`. It guards itself."""
+    """Called as `serve(read, iterator)`. It returns `read(iterator)` or its own batch, and must guard itself."""
     failed: Callable[[Any, PassRecord, BaseException], None] | None = None
     """Called with the exception of a read, before the observers get it."""
 
@@ -115,8 +121,8 @@ class ReadListener:
 class Reads:
     """Calls the listeners. There is one per process, because it patches a class of torch.
 
-    Each feature declares in the hook table which of the two methods it needs, so `disable_hooks` applies to it as to
-    any other. The loops over the listeners use `try` in the place of `with guard`, which costs two calls.
+    The loops over the listeners run for every batch. They therefore use `try` and `guard.absorbs`, which has the effect
+    of `with guard` without its two calls: an exception switches that listener off, and the read goes on.
     """
 
     def __init__(self) -> None:
@@ -157,15 +163,18 @@ class Reads:
         self._preparing = [(listener.guard, listener.prepare) for listener in requesters if listener.prepare]
         self._requesting = [(listener.guard, listener.request) for listener in reversed(requesters) if listener.request]
         self._observing = [(listener.guard, listener.observe) for listener in readers if listener.observe]
+        # `_read` wraps these from the inside out, so the first in ORDER ends up outermost and is called first.
         self._serving = [listener.serve for listener in reversed(readers) if listener.serve]
         self._failing = [(listener.guard, listener.failed) for listener in reversed(readers) if listener.failed]
 
     def _attach(self, target: str, wrapper: Callable[..., Any]) -> list[ReadListener]:
         """Return the listeners that use a method, in order. Wrap it if there are any, and otherwise unwrap it."""
+        # A feature's `targets` are the methods that it declares in the hook table (core/hooks/table.py).
         users = {listener: patches for listener, (patches, _) in self._listeners.items() if target in patches.targets()}
         if users and target not in self._wrappers:
+            # The wrapper gets its own Patches, because it must stay for the other users if the first one is removed.
             first = next(iter(users.values()))
-            self._wrappers[target] = Patches(first.feature, first.module)  # it may outlive that feature's own
+            self._wrappers[target] = Patches(first.feature, first.module)
             self._wrappers[target].around(target, wrapper)
         elif not users and target in self._wrappers:
             self._wrappers.pop(target).remove()
@@ -242,7 +251,8 @@ class Reads:
             return original(iterator)
 
         self._classify(record)
-        # These are the indices that the read is expected to deliver. `_end_read` sets those that it has delivered.
+        # Workers normally deliver in order, so this read will return request number `_rcvd_idx`. With `in_order=False`
+        # the indices stay unknown until `_end_read`. Without workers, `_request` sets them during the read.
         in_order = getattr(iterator, "_in_order", True)
         record.indices = record.in_workers.get(getattr(iterator, "_rcvd_idx", -1)) if in_order else None
 
@@ -275,6 +285,8 @@ class Reads:
         self, iterator: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome
     ) -> None:
         """Find which batch the workers have delivered, and finish the observations."""
+        # torch keeps a request in `_task_info` until it hands out the batch. So if requests 4, 5 and 6 were noted, and
+        # only 5 and 6 are left there, this read has delivered batch 4.
         outstanding = getattr(iterator, "_task_info", ())
         for number in list(record.in_workers):
             if number not in outstanding:

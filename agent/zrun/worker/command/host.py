@@ -1,13 +1,15 @@
-"""Makes a rank the host of the user's command, because nobody can tell in advance whether that will train or launch.
+"""Runs the user's command in a rank, its *host*, while it is unknown whether the command will train or call a launcher.
 
-A *launch* is a call of a launcher, such as torchrun, that zrun takes over and runs as a separate job. So with
-`zrun python sweep.py`, "this job" has one rank that runs sweep.py, and each torchrun that it calls is another job.
+zrun starts both of these commands as a job of one rank:
 
-The command runs as any rank's script does. If it never reaches a launcher, that is all. From its first launch on, this
-job only holds the command: it looks for no hangs, restarts nothing, passes signals on, and outlives the launches' jobs.
+    zrun python train.py    never calls a launcher, and stays an ordinary rank
+    zrun python sweep.py    calls torchrun; zrun takes over each such *launch*, and runs it as a separate job
 
-Starting the command again once that is known would repeat its side effects, and a process cannot become a rank halfway.
-This job's coordinator and agent also serve the launches (core/ipc/guests.py).
+From the first launch on, the host's job looks for no hangs and restarts nothing. It passes signals on, outlives the
+launches' jobs, and shares its coordinator and agent with them (core/ipc/guests.py).
+
+zrun cannot wait to see which case it has: a process cannot become a rank halfway, and starting the command a second
+time would repeat its side effects.
 """
 
 import os
@@ -45,12 +47,15 @@ class Host:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._command = read_description()
-        """None if the job's size leaves no room for a launcher. The host then only keeps the script from using one."""
+        """The agent's description of the command. None if this job's size leaves no room for a launcher."""
         self._rank_variables = env.select(env.FROM_LAUNCHER)
         """RANK, WORLD_SIZE and the like as zrun has set them, before they are hidden from the script."""
         self._launches: LaunchWatch | None = None
+        """Follows the jobs of the command's launches."""
         self._new_processes: NewProcesses | None = None
+        """Examines each process that the script starts, to notice a launcher."""
         self._has_child_program = False
+        """Whether the script has called exec, and `_execute` runs that program as a child."""
 
     def prepare(self, arguments: list[str]) -> None:
         """Give the script the environment that it should see, and begin to watch for launchers."""
@@ -62,6 +67,8 @@ class Host:
             launchers.watch(str(Path.cwd()), arguments)
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
                 hooks.listen(self._new_processes.examine)
+                # `is_program` means a whole command, such as `bash run.sh`, and not just a training script. It may
+                # replace this process through exec. execv is routed to execve, so that one hook handles both.
                 if command is not None and command.is_program:
                     hooks.around("execve", self._execute)
                     hooks.around("execv", lambda _, path, argv: os.execve(path, argv, env.snapshot()))  # noqa: S606
@@ -84,14 +91,17 @@ class Host:
             Path(env.get(env.RUN_DIR), OUTCOME_FILE).unlink()
         rank.command = folder
         self._launches = LaunchWatch(rank, folder)
-        rank.passes_status = command.is_typed  # an exit status that the script chooses is then no failure
+        # If the user has typed the command after `zrun`, an exit status that it chooses is passed on, and is no fault.
+        rank.passes_status = command.is_typed
         env.put(env.COMMAND_DIR, str(folder.path))
 
+        # Only a command that runs once per node has these. They are the user's own values of RANK and the like.
         if command.user_variables is not None:
             self._hide_rank_variables(command.user_variables, nodes)
         if command.is_program:
             # These variables make each Python process below the command load zrun's hooks.
             env.change(injection.variables(folder, env.snapshot()))
+            # Warn of processes below the command that seem to train without those hooks.
             self._launches.escapes = processes.Escapes(rank.warn, context.fields["secrets"])
         rank.pollers.append(self._launches.poll)
         return folder
@@ -107,7 +117,7 @@ class Host:
             when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
 
     def _hook_rendezvous(self, module: ModuleType) -> None:
-        """A script that was written for torchrun gets the variables after all, where it would fail without them."""
+        """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK."""
 
         def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
             # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
@@ -125,21 +135,23 @@ class Host:
         """
         rank = self._rank
         command = self._command
-        if rank.child or rank.command is None or command is None:  # a fork of the rank may be replaced
+        # A fork of the rank is not the host, so it may exec as usual. So may a rank whose `_set_up` has not succeeded.
+        if rank.child or rank.command is None or command is None:
             return original(path, argv, env)
         # The new program is a script for this same Python, which can go on as this rank.
         if reexec.wrap_command(path, argv, sys.executable) is not None:
             return original(path, argv, {**env, **self._rank_variables})  # the next bootstrap hides them again
 
         stand_in.flush_streams()
-        unseeded = {name: value for name, value in env.items() if name not in command.seed_variables}
-        process = subprocess.Popen(argv, executable=path, env=unseeded, close_fds=False)
+        # The program does not inherit the variables with which zrun has seeded this rank.
+        child_variables = {name: value for name, value in env.items() if name not in command.seed_variables}
+        process = subprocess.Popen(argv, executable=path, env=child_variables, close_fds=False)
         rank.raise_flag(Flag.REPLACED)  # the agent expects no progress from now on
         self._has_child_program = True
         return ChildProgram(rank, rank.command, process).wait_and_exit(should_launch=command.runs_once_per_node)
 
     def unless_launching(self, poll: Callable[[bool], None]) -> Callable[[bool], None]:
-        """Return a poller that rests once the script's children are a launcher or a job."""
+        """Wrap a periodic check, so that it is skipped once the script starts a launcher or execs another program."""
 
         def poll_or_rest(at_boundary: bool) -> None:
             expects_launch = self._new_processes is not None and self._new_processes.expects_launch
@@ -155,8 +167,9 @@ class Host:
         try:
             yield
         except BaseException as error:
-            for added in lightning.own_ranks:
-                added.exits_with_status = bool(exit_code_of(error)) and is_own_exit(error)
+            # If the script exits on purpose with a nonzero status, the ranks that Lightning has added get time to end.
+            for lightning_ranks in lightning.own_ranks:
+                lightning_ranks.exits_with_status = bool(exit_code_of(error)) and is_own_exit(error)
             if self._launches is not None:
                 self._launches.finish(error)
             raise

@@ -63,6 +63,7 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
         label = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
         head.append(Text(label, style="yellow"))
     incidents = _incidents(history["incidents"], width)
+    # Six rows are reserved for the lines around the grid of ranks, such as its legend.
     free_rows = max(3, height - len(head) - len(incidents) - 6)
     ranks: list[RenderableType] = _ranks(now, width, free_rows)
     return Group(*head, *incidents, *ranks)

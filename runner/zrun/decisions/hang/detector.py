@@ -1,15 +1,17 @@
 """Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job.
 
-Start with `HangDetector`. Its checks use these terms:
+Start with `HangDetector`. Say that steps may take 30 s, and that rank 1 has been stuck in the script for 40 s, while
+rank 0 waits for it in an all-reduce:
 
-- A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered. Its `state` is
-  that of `ps`: T is stopped by a signal, and D is uninterruptible sleep. `Phase.OWN` is a phase with a custom name.
-- An `ObservedRank` (roll_call.py) adds `quiet_s`, the time since the rank's last progress, and `standings`, its newest
-  collective in each process group. It is `over` once `quiet_s` has reached the limit of its phase.
-- Three of its properties say that it waits, each including the one before: it is `inside` a collective; it
-  `awaits_peers` there or in a *meeting*, one of zrun's own exchanges; it is `blocked` by its peers or by a stalled GPU.
-- A `Diagnosis` splits the ranks into `culprits` and the ranks `waiting` for them. It is `certain` if the culprits
-  cannot unblock themselves. Its `free` culprits are those that may be running the script's code.
+1. The input is each rank's `row`, its latest heartbeat. It includes the process's `state` as `ps` shows it: T is
+   stopped by a signal, and D is uninterruptible sleep.
+2. Each row becomes an `ObservedRank` (roll_call.py). Both ranks have a `quiet_s` of 40, the time since their last
+   progress, and so are `over` their `limit`. Rank 0 is also `inside` a collective.
+3. A `Diagnosis` names rank 1 as the only one of the `culprits`, and rank 0 as `waiting`.
+4. The detector returns a `Suspected` event for rank 1, and withdraws it if that rank makes progress.
+
+Two wider tests than `inside` say that a rank waits. `awaits_peers` also covers a *meeting*, one of zrun's own exchanges
+among the ranks. `blocked` covers both, and also a wait for a stalled GPU.
 """
 
 import math
@@ -55,7 +57,7 @@ STALE_S: Final = 2.5
 _RESUME_SETTLE_S: Final = 1.5
 """The time for all reports to refresh after a suspension."""
 _WEAK_EVIDENCE_FACTOR: Final = 1.5
-"""The timeout multiplier when an unchanged step is the only second sign."""
+"""A stall is suspected only after this multiple of its limit if nothing but its duration speaks for a hang."""
 _BUSY_S: Final = 3.0
 """A suspect counts as busy for this long after activity, since I/O pauses and reports come once per second."""
 _SLOW_FACTOR: Final = 3.0
@@ -69,10 +71,11 @@ _CPU_WINDOW_S: Final = 1.5
 _ERROR_SETTLE_S: Final = STALE_S + 0.5
 """A communicator error is often secondary to a lost node, which shows within this time."""
 _MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot complete")
-"""Applies if every phase involved allows more, as when all ranks evaluate."""
+"""The limit for ranks in mismatched collectives, unless their phase has a shorter one."""
 _MEETING: Final = "a wait for all ranks"
 _POST_TRAINING_PHASE: Final = "post-training work"
 _OUTSIDE_STEPS: Final = {Phase.EVAL, Phase.SAVE, Phase.OWN}
+"""`Phase.OWN` is a custom phase, which the script has named itself."""
 
 
 @dataclass(slots=True)
@@ -203,6 +206,7 @@ class HangDetector:
         if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
             return False
 
+        # `step_s` is the duration of the step before `step`. Learn it once, unless that step had a debugger prompt.
         if step > max(self._learned_step, self._debugged_step + 1):
             self.limits.record_step(max(step_s, quiet_s), step - self._first_step)
             self._learned_step = step
@@ -326,8 +330,9 @@ class HangDetector:
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first_step:
-                # The first row may come some steps late, so prefer the step after the resume, or step 1. But a loop
-                # with STOPS_AT_STEP may yet report a resume, so without one, only its row can be trusted.
+                # The first row that is seen may be at step 103, although the attempt began at 101. So count from the
+                # resumed step, or from 0. The exception is a training that zrun can save (STOPS_AT_STEP) and that has
+                # not reported its resume yet: it may have begun anywhere, so its row is all there is to go by.
                 is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
                 history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
 
@@ -360,7 +365,7 @@ class HangDetector:
         """
         history = self._ranks[row.rank]
         quiet = row.age_s
-        if RowFlag.RECORDER in row.flags and row.coll_seq:
+        if RowFlag.RECORDER in row.flags and row.coll_seq:  # collectives are recorded, and it has entered one
             quiet = min(quiet, row.coll_age_s)
         history.quiet_s = min(quiet, now - history.runs_since)
 
@@ -458,14 +463,18 @@ class HangDetector:
         if not finished_rows or not live_ranks or not all(observed.awaits_peers for observed in live_ranks):
             return None
 
-        leaving = all(observed.row.phase in {Phase.EXIT, Phase.DONE} for observed in live_ranks)
-        window = max(EXIT_WINDOW_S, self.limits.of(Phase.EXIT).seconds) if leaving else EXIT_WINDOW_S
-        since = now - max(self._ranks[row.rank].finished_at for row in finished_rows)
-        if since < window or min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks) < window:
+        # Ranks that are shutting down themselves may take as long as the limit of the exit phase allows.
+        are_others_exiting = all(observed.row.phase in {Phase.EXIT, Phase.DONE} for observed in live_ranks)
+        window = max(EXIT_WINDOW_S, self.limits.of(Phase.EXIT).seconds) if are_others_exiting else EXIT_WINDOW_S
+        since_exit_s = now - max(self._ranks[row.rank].finished_at for row in finished_rows)
+        if (
+            since_exit_s < window
+            or min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks) < window
+        ):
             return None
 
         exited_ranks = [
-            ObservedRank(row, nodes.get(row.rank, ""), since, Limit("exit", window, "exit window"))
+            ObservedRank(row, nodes.get(row.rank, ""), since_exit_s, Limit("exit", window, "exit window"))
             for row in finished_rows
         ]
         diagnosis = Diagnosis("early-exit", exited_ranks, live_ranks)
@@ -475,7 +484,7 @@ class HangDetector:
         text = f"{who} ended with code 0 before the others{format_details(exited_ranks)}; {waiting}"
         waiters = format_ranks_with((observed.rank for observed in live_ranks), "has", "have")
         waits = f"{waiters} been in {place} for more than {window:.0f} s"
-        because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
+        because = [f"{who} exited {since_exit_s:.1f} s ago", f"{waits} and cannot complete it"]
         return self._build_suspicion(diagnosis, text, because)
 
     def _check_communicator(self, live_ranks: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Suspicion | None:
@@ -499,6 +508,7 @@ class HangDetector:
             return None
 
         diagnosis = _diagnose(live_ranks, self.meetings)
+        # Only the time of the ranks that wait for the culprits counts. In a deadlock, the culprits wait for each other.
         waiting = {observed.rank for observed in diagnosis.waiting or diagnosis.culprits}
         overdue = [observed for observed in overdue if observed.rank in waiting]
 
@@ -546,6 +556,8 @@ class HangDetector:
 
         diagnosis = _diagnose(live_ranks, self.meetings)
         culprits = diagnosis.culprits
+        # A diagnosis is `certain` if the culprits cannot unblock themselves, as in a deadlock. To prove a hang, they
+        # must also be idle. The CPU time of a rank whose GPU has stalled may be mere spinning, and does not count.
         are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits)
         provable = diagnosis.certain and are_idle
         limits = [observed.limit for observed in culprits]
@@ -620,6 +632,7 @@ class HangDetector:
         if working := [observed.rank for observed in suspects if RowFlag.AT_WORK in observed.row.flags]:
             who = format_ranks_with(working, "is", "are")
             signs.append(f"{who} saving, compiling or evaluating, according to the stack")
+        # Only for the `free` culprits, which may be running the script's code, is activity a sign of work.
         active = [observed.rank for observed in diagnosis.free if now - self._ranks[observed.rank].active_at < _BUSY_S]
         if active and self._watchdog.patience_s is None:
             who = format_ranks_with(active, "shows", "show")
@@ -662,6 +675,7 @@ class HangDetector:
         # The host of a stalled GPU has run ahead to a later batch. In a deadlock or mismatch with several candidates,
         # the first rank is an arbitrary one.
         batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
+        # For a mismatch, leave out the reasons that the text already gives.
         if diagnosis.kind == "mismatched":
             because = [reason for reason in because if reason not in text]
         several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
@@ -682,6 +696,7 @@ class HangDetector:
             ambiguous=diagnosis.ambiguous,
             on_device=on_device,
             timeout_s=self.collective.seconds,
+            # A rank `is_held` if it is in a blocking collective or a meeting, and so runs none of the script's code.
             own_code=not self.session and any(not observed.is_held for observed in diagnosis.free),
             sides=list(diagnosis.sides),
         )

@@ -8,9 +8,9 @@ machine.py calls these functions in the course of an attempt:
    the previous fault has cost, so that fault's incident is closed here.
 4. `finish_if_done` ends the job once all nodes have finished.
 
-A *launch* begins when the user submits or resumes the job, and its attempts are those after `job.launched_after`. An
-attempt's `first_step` is None until it has started, and 0 if it counts as started without having shown a step.
-`spec.torchrun` is set if the job was given as a torchrun command line.
+A *launch* begins when the user submits or resumes the job, and its attempts are those after `job.launched_after`.
+`spec.torchrun` is set if the job was given as a torchrun command line. A test such as `job.policy >= Policy.V7` is true
+for every new job: its other branch only lets the journal of an older release replay unchanged.
 """
 
 from functools import partial
@@ -83,6 +83,8 @@ def try_to_start(context: EventContext) -> None:
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return
 
+    # Attempts must not overlap. Wait for the nodes that report running workers, and then for those of the last
+    # attempt that may still have some. That attempt is `down` once none can.
     busy_nodes = describe_stray_nodes(job)
     if not busy_nodes and job.current is not None and not job.current.down:
         busy_nodes = describe_active_nodes(job)
@@ -122,6 +124,7 @@ def try_to_start(context: EventContext) -> None:
     if wait_for_more_nodes(context, len(placement.nodes)):
         context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
         return
+    # If the job asks for a node check before its start, this begins the check, and a later call starts the attempt.
     if not request_start_check(context, placement.nodes):
         _start_attempt(context, placement.nodes, placement.reason)
 
@@ -249,6 +252,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if current is None or event.attempt != current.number:
         return
 
+    # A repeated event matters only if it brings the first step or the resumed step, which the earlier one lacked.
     looked_stepless = current.first_step == 0 and event.first_step != 0
     is_resume_news = current.resumed_step is None and bool(event.resumed_step)
     is_correction = current.started_at is not None
@@ -262,6 +266,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.resumed_from = event.resumed_from
     current.restore_s = event.restore_s
     current.first_step_s = event.first_step_s
+    # The tier is where the state came from. An attempt that starts from the beginning has none.
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.resume_verified = event.verified
@@ -309,7 +314,11 @@ def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -
 
 
 def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> None:
-    """Credit the previous attempt with a checkpoint that it saved while no coordinator was running."""
+    """Credit the previous attempt with a checkpoint that it saved while no coordinator was running.
+
+    If this attempt resumes from step 200, and the journal knows only of step 150, the previous attempt has reached 200.
+    This one then makes progress only beyond step 200, which `best_before` records.
+    """
     earlier = [attempt for attempt in context.job.attempts if attempt.number < current.number]
     step = current.resumed_step or 0
     resumes_from_newest = current.resume == "auto" and current.rollback_step is None
@@ -350,6 +359,7 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
         ),
         failed_attempt,
     )
+    # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
     reached = max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
     if failed_attempt.end_unseen or last_trained.end_unseen:
         return

@@ -60,7 +60,8 @@ class Points:
         self._merge(attempt, x, at, values)
         while len(self._points) > MAX_POINTS:
             points = self.ordered()
-            if len({point.attempt for point in points}) > MAX_POINTS // 2:  # no width merges different attempts
+            if len({point.attempt for point in points}) > MAX_POINTS // 2:
+                # Each attempt needs a point however wide the intervals are, so drop the oldest attempt instead.
                 points = [point for point in points if point.attempt != points[0].attempt]
             else:
                 self.width *= 2

@@ -31,11 +31,18 @@ class OwnFolders:
     """
 
     def __init__(self, entries: Sequence[Entry], of_first_start: frozenset[Path] = frozenset()) -> None:
-        """`of_first_start` is what srun's tasks have created before the job. A file among that counts as a folder."""
+        """Collect the job's paths from the ledger's `entries`.
+
+        Under srun, the script runs for a while before its tasks become a job. `created_before_job` has the folders and
+        files that it has created in that time. Such a file is treated like a folder.
+        """
         self._of_first_start = of_first_start
         self._saved = set(history.replay(entries))
+        """The files of the script's saves that should still exist."""
         self._framework_saves = _paths(entries, "saved", "saving", "extra-save")
-        """A framework's checkpoints, whose parts need no check."""
+        """The folders of a framework's finished, begun and extra saves. All that is in them is the job's own."""
+
+        # A "training" entry describes a call such as Trainer.train(), and a "made" entry a folder made for a save.
         training_folders = {
             Path(entry["call"].get("directory", "/")) for entry in entries if entry["event"] == "training"
         }
@@ -55,6 +62,7 @@ class OwnFolders:
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
         created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, of_first_start)}
         self._renamable = {path for path in created if not _holds(path, in_use)}
+        """The folders that the job has created. Each is renamed only if `_is_own` finds nothing of others in it."""
 
     def named_by(self, text: str) -> frozenset[Path]:
         """Return the job's own folders that an error's `text` names."""
@@ -71,14 +79,17 @@ class OwnFolders:
         return frozenset(folder for folder in own_folders if self._looks_like_output(folder, named_folders))
 
     def _looks_like_output(self, folder: Path, named_folders: set[Path]) -> bool:
-        """It holds the training's output, or else next to nothing. The latter rule spares a data set."""
+        """Whether the folder holds the training's output, or is a nearly empty one that may have been made for it.
+
+        A large folder without output may be a data set that the script has downloaded, and is left alone.
+        """
         is_nearby = folder in named_folders or folder.is_relative_to(Path.cwd()) or folder in self._of_first_start
         return _holds(folder, self._outputs) or (is_nearby and _is_small(folder))
 
     def _mentioned_in(self, text: str) -> set[Path]:
         """Return the folders that the job has created and that `text` mentions.
 
-        A word may be any path to a folder. A name with spaces is found by its usual spellings.
+        Each word is tried as a path. A name with spaces spans several words, so its relative path is searched for.
         """
         words = {os.path.realpath(word.rstrip(".:!?")) for word in _WORD.findall(text.replace("\0", " "))}
         with_spaces = {folder for folder in self._renamable if " " in folder.name and os.path.relpath(folder) in text}

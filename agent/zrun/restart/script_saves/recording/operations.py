@@ -6,8 +6,7 @@ An operation is reported just before it happens, so the file that it destroys ca
 - a save that the set-up deletes, which moves back if zrun then restores its own state;
 - the last save with a finite loss, while the loss is not finite.
 
-Throughout, `root` is the file or folder that an operation destroys, and `in_place` says that it is overwritten rather
-than unlinked. A file's `kind` is false unless the file is part of a save.
+The methods `_write`, `_move` and `_remove` follow the operations, and the `_keep_*` methods make the backups.
 """
 
 import os
@@ -63,7 +62,7 @@ class FileOperations:
 
         self._recorder = recorder
         self._resumption = resumption
-        """Decides from the script's reads whether it has resumed, at the latest `before_save`."""
+        """Decides from the script's reads whether it has resumed. `before_save` makes it decide now."""
         self._output = output
         """Knows the original path of a file whose folder zrun has renamed for the set-up."""
         self._backups = backups
@@ -91,16 +90,24 @@ class FileOperations:
         return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
+        """Back up what the write will overwrite, and record the new file.
+
+        `kind` is STATE for a checkpoint's data, and AUXILIARY for a file that accompanies it. For any other file it is
+        OTHER, which is 0, so `if kind` asks whether a file is part of a save.
+        `holds` lists the parts of the training state in the file, if they are known.
+        """
         if kind is Kind.STATE and self._recorder.is_tracked(path):
             self._resumption.before_save()
-        previous = self._earlier.get(path)
+        earlier_file = self._earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._keep_earlier(path, path, in_place=True)
-        if not kind and previous is not None:
-            kind = previous.kind
-        self._recorder.record_file(path, kind, known=previous is not None, holds=holds)
+        # Whatever its name, a file that was part of an earlier attempt's save is part of a save again.
+        if not kind and earlier_file is not None:
+            kind = earlier_file.kind
+        self._recorder.record_file(path, kind, known=earlier_file is not None, holds=holds)
 
     def _move(self, source: Path, target: Path) -> None:
+        """Back up what the rename will replace, and list each moved file under its new path."""
         replaces_earlier_file = target in self._earlier
         if source.is_dir():
             self._recorder.record_folder(staging.final_name(target))
@@ -131,7 +138,10 @@ class FileOperations:
             )
 
     def _remove(self, root: Path) -> None:
+        """Back up the files that must survive the deletion of `root`, and drop all its files from the lists."""
         self._keep_last_healthy(root, in_place=False)
+        # A restarted script may clear its output folder in its set-up, before its first step. If zrun then restores
+        # its own state, the training continues, and the deleted saves are put back.
         may_be_put_back = self._removed.is_watching and not self._resumption.stepped
         if not self._earlier and not self._recorder.written:
             return
@@ -145,16 +155,16 @@ class FileOperations:
                 self._ledger.append("removed", path=str(path), step=self._training.step)
 
     def on_metrics_opened(self, event: FileEvent) -> None:
-        """Record a metrics file that the script writes, so that a restart preserves it, unless it is read back."""
+        """Record a metrics file that the script writes, so that the next attempt backs it up before overwriting it."""
         path = event.path
-        if event.flags & (os.O_TRUNC | os.O_APPEND):
+        if event.flags & (os.O_TRUNC | os.O_APPEND):  # opened with mode "w" or "a"
             is_recorded = path in self._logged or path in self._recorder.written
             if not is_recorded and len(self._logged) < _MAX_LOGS:
                 self._logged.add(path)
                 self._ledger.append("logged", path=str(path))
             return
 
-        # A file that the script reads back is its input, or else the script keeps the old rows itself.
+        # The script reads the file. So it is an input, or the script keeps the old rows itself, and it needs no backup.
         earlier_file = self._earlier.get(path)
         is_earlier_log = earlier_file is not None and not earlier_file.kind
         if path in self._logged or is_earlier_log:
@@ -165,12 +175,17 @@ class FileOperations:
     # Backing up
 
     def _keep_earlier(self, path: Path, root: Path, *, in_place: bool) -> None:
-        """Preserve an earlier file that is about to be lost, unless it is of a save and the script has resumed."""
+        """Back up an earlier attempt's file that is about to be lost, and drop it from `_earlier`.
+
+        `root` is what the operation destroys: the file itself, or a folder above it. `in_place` says that the file is
+        overwritten rather than unlinked.
+        """
         if path in self._checkpoints:
             self._resumption.before_save()
         file = self._earlier.pop(path, None)
         if file is None or not path.is_file():
             return
+        # A script that has resumed may replace or prune its old saves, as it would without a restart.
         if file.kind and self._resumption.has_resumed():
             return
         fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
@@ -178,6 +193,7 @@ class FileOperations:
 
     def _keep_for_restore(self, path: Path, root: Path) -> bool:
         """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
+        # An unlisted file in a save's folder, such as a tokenizer's, is treated like a listed file of that save.
         file = self._earlier.get(path) or self._removed.find_neighbour(path)
         if file is None or not file.kind:
             return False
@@ -186,9 +202,9 @@ class FileOperations:
 
         if self._earlier.pop(path, None) is not None:
             self._ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
-        place = self._backups.keep(path, file, root, "is being removed by the script's set-up", in_place=False)
-        if place is not None:
-            self._removed.kept(path, place, file)
+        backup_path = self._backups.keep(path, file, root, "is being removed by the script's set-up", in_place=False)
+        if backup_path is not None:
+            self._removed.kept(path, backup_path, file)
         return True
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:

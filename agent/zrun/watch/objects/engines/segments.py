@@ -28,6 +28,7 @@ def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
     plain = tensor.detach()
     if not segment.length:
         return [Shard(name, shape, (0,) * len(shape), plain.new_empty([0] * max(1, len(shape))), Replication.OWN)]
+    # The segment begins at `start` in the flattened parameter, and at `offset` in `tensor`. It must fit into both.
     for first, size in ((segment.start, math.prod(shape)), (segment.offset, plain.numel())):
         if not 0 <= first < first + segment.length <= size:
             raise CheckpointError(f"{name}: a segment of {segment.length} elements at {first} exceeds the size {size}")

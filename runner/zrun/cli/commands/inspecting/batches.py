@@ -127,7 +127,8 @@ def _replay(target: Target, batch: str, debug: bool) -> int:
 
     folder, checkpoints, quarantined = _locate(target)
     data_facts = read_facts(folder, checkpoints)
-    if data_facts.kind != "sampler":  # reject an invalid id before starting the script
+    # Reject an invalid id before starting the script. With a custom sampler, only the script can compute the batches.
+    if data_facts.kind != "sampler":
         describe_batch(data_facts, quarantined, step=None, batch=batch)
     # The replay executes the run's stored command, so refuse another user's run directory.
     check_own(folder)

@@ -102,6 +102,7 @@ def _is_job_file(word: str, rest: list[str]) -> bool:
     """Whether a word of `zrun init` names the file to write, and does not begin the command."""
     if word.startswith("-") or word.endswith((".py", ".sh")):
         return False
+    # Without the suffix, a word is the file if no command's arguments follow it, as in `zrun init myjob --name a`.
     return word.endswith((".yaml", ".yml")) or not rest or rest[0].partition("=")[0] in ("--name", "--run", "--json")
 
 
