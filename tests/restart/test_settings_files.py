@@ -30,8 +30,10 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
     rank, done = RankContext(0, 1, 1, RankSettings()), []
     install(rank, "settings-files")
     rank.heartbeat = SimpleNamespace(completed=done.__len__)
-    monkeypatch.setattr(sources, "_watched", [sources.Sources(place := record.locate(tmp_path / "run", 0), named)])
-    monkeypatch.setattr(sources, "_writers", sources._watched)
+    monkeypatch.setattr(
+        sources, "_on_first_rank", [sources.Sources(place := record.locate(tmp_path / "run", 0), named)]
+    )
+    monkeypatch.setattr(sources, "_on_any_rank", sources._on_first_rank)
 
     for name in (*settings, *others):
         Path(name).read_bytes()
@@ -42,7 +44,7 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
     Path("best.tmp").replace("best.json")
     for folder in (".cache", "conf"):
         sources.writes_to(tmp_path / folder)
-    monkeypatch.setattr(sources, "_writers", [])
+    monkeypatch.setattr(sources, "_on_any_rank", [])
     for name in (*settings, *others, "late.json"):
         Path(name).write_text("edited")
     assert sources.Sources(place).edited() == list(record.digests(settings))

@@ -22,9 +22,9 @@ from zrun.watch.rank.context import RankContext
 
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
 
-_watched: list[Sources] = []
+_on_first_rank: list[Sources] = []
 """Holds this process's `Sources` if it is the first rank of its node, and is empty otherwise."""
-_writers: list[Sources] = []
+_on_any_rank: list[Sources] = []
 """Holds this process's `Sources` on every rank, once `watch` has run."""
 _edited: list[str] = []
 """The files that have changed since the previous attempt."""
@@ -44,7 +44,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         rank_sources = Sources(
             sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named_files, marks_new_files=rank.rank == 0
         )
-        _writers[:] = [rank_sources]
+        _on_any_rank[:] = [rank_sources]
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return
 
@@ -55,7 +55,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
                 FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
         rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
         rank.pollers.append(rank_sources.poll)
-        _watched[:] = [rank_sources]
+        _on_first_rank[:] = [rank_sources]
 
 
 def was_edited() -> bool:
@@ -65,7 +65,7 @@ def was_edited() -> bool:
 
 def writes_to(folder: Path) -> None:
     """Record the output folder of the current training."""
-    for rank_sources in _watched:
+    for rank_sources in _on_first_rank:
         rank_sources.writes_to(folder)
 
 
@@ -75,7 +75,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
         is_open = event == "open"
-        if rank.child or not _writers:  # a fork of the rank, or the script has not started yet
+        if rank.child or not _on_any_rank:  # a fork of the rank, or the script has not started yet
             return
         name = args[0] if is_open else args[1]  # the target of a rename
         if not isinstance(name, str | os.PathLike):
@@ -83,8 +83,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
         is_write = not is_open or args[2] & (os.O_WRONLY | os.O_RDWR)
         if is_write:
-            _writers[0].written(os.fsdecode(name))
-        elif _watched and rank.heartbeat is not None and not rank.heartbeat.completed():  # before the first step
-            _watched[0].read(os.fsdecode(name))
+            _on_any_rank[0].written(os.fsdecode(name))
+        elif _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed():  # before the first step
+            _on_first_rank[0].read(os.fsdecode(name))
 
     patches.listen(Guard("the audit of settings files", rank.warn).wrap(audit))

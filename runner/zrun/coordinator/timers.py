@@ -116,26 +116,26 @@ class Sweep:
         cluster = self.cluster
         previous_sweep = self._swept_at
         self._swept_at = self._monotonic()
-        silence = cluster.silence.sweep(self._swept_at)
+        silence_now = cluster.silence.sweep(self._swept_at)
         self._correct_clock_jump()
 
-        quiet_nodes = self._find_quiet_nodes(silence, since_sweep_s=self._swept_at - previous_sweep)
+        quiet_nodes = self._find_quiet_nodes(silence_now, since_sweep_s=self._swept_at - previous_sweep)
         # Leases come first, because a timer may declare a node lost.
         self._review_leases({node_entry.node for node_entry in quiet_nodes})
         self.fire_timers()
         # Process the heartbeats that have arrived meanwhile.
         cluster.check_progress()
         for node_entry in quiet_nodes:
-            self._check_node(node_entry, silence)
-            self._expire_node(node_entry, silence)
+            self._check_node(node_entry, silence_now)
+            self._expire_node(node_entry, silence_now)
 
         self._send_due_messages()
         self._write_run_files()
         self._watch_jobs()
         self._poll_node_checks()
-        self._allocate(silence)
+        self._allocate(silence_now)
 
-    def _find_quiet_nodes(self, silence: float, since_sweep_s: float) -> list[NodeEntry]:
+    def _find_quiet_nodes(self, silence_now: float, since_sweep_s: float) -> list[NodeEntry]:
         """Return the nodes that are disconnected, or have been silent for half (ABSENT) of the shortest lease."""
         cluster = self.cluster
         absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
@@ -143,20 +143,20 @@ class Sweep:
         # review of leases does not take any of them for a witness of that time.
         if since_sweep_s >= absent_s:
             for node_entry in cluster.table.nodes.values():
-                node_entry.absent_at = silence
+                node_entry.absent_at = silence_now
 
         return [
             node_entry
             for node_entry in cluster.table.nodes.values()
-            if node_entry.closed is not None or silence - node_entry.heard >= absent_s
+            if node_entry.closed is not None or silence_now - node_entry.heard >= absent_s
         ]
 
-    def _expire_node(self, node_entry: NodeEntry, silence: float) -> None:
+    def _expire_node(self, node_entry: NodeEntry, silence_now: float) -> None:
         """Close a connection that has long been idle, and forget a node that has long been gone."""
         link = self.cluster.links.get(node_entry.node)
-        if link is not None and silence - max(node_entry.heard, link.opened) >= IDLE_TIMEOUT_S:
+        if link is not None and silence_now - max(node_entry.heard, link.opened) >= IDLE_TIMEOUT_S:
             link.close(f"no report for {IDLE_TIMEOUT_S:.0f} s")
-        if node_entry.closed is not None and silence - node_entry.closed >= GONE_S:
+        if node_entry.closed is not None and silence_now - node_entry.closed >= GONE_S:
             self._forget(node_entry)
 
     def _send_due_messages(self) -> None:
@@ -182,7 +182,7 @@ class Sweep:
         for job in sorted(cluster.live.values(), key=lambda job: job.watch.looked_at):
             with self._errors.job(job.id):
                 self._check_duration(job)
-                self._alive_without_steps(job)
+                self._check_stepless_start(job)
                 check_job(cluster, job, hurried=self._monotonic() >= until)
                 self._sample_series(job)
                 check_slowness(cluster, job)
@@ -221,7 +221,7 @@ class Sweep:
                             NodeSilent(node_entry.node, node_entry.boot, is_closed=node_entry.closed is not None),
                         )
 
-    def _check_node(self, node_entry: NodeEntry, silence: float) -> None:
+    def _check_node(self, node_entry: NodeEntry, silence_now: float) -> None:
         """Tell a quiet node's jobs that it has disconnected (NodeGone), or that its lease has expired (NodeSilent)."""
         cluster = self.cluster
         # `shares` has, for each node, the jobs that may use it.
@@ -230,10 +230,10 @@ class Sweep:
             # `boot` identifies one start of the agent. The job may know this node from another start.
             if member is None or member.boot != node_entry.boot:
                 continue
-            if silence - node_entry.renewed < job.spec.restart.lease_s:
+            if silence_now - node_entry.renewed < job.spec.restart.lease_s:
                 continue  # the agent is stalled, but its shim is renewing the lease
 
-            closed_for_s = silence - node_entry.closed if node_entry.closed is not None else 0.0
+            closed_for_s = silence_now - node_entry.closed if node_entry.closed is not None else 0.0
             # NodeGone takes the node out of `journaled.heard`, so that it is emitted once.
             if closed_for_s >= RETURN_S and node_entry.node in job.journaled.heard:
                 cluster.record_progress(job)
@@ -242,8 +242,9 @@ class Sweep:
                     NodeGone(node_entry.node, node_entry.boot, node_entry.closed_because or "its connection ended"),
                 )
 
-            if silence - node_entry.heard >= job.spec.restart.lease_s and node_entry.node not in job.journaled.silent:
-                meaning = self._classify_silence(job, node_entry, silence)
+            has_lease_expired = silence_now - node_entry.heard >= job.spec.restart.lease_s
+            if has_lease_expired and node_entry.node not in job.journaled.silent:
+                meaning = self._classify_silence(job, node_entry, silence_now)
                 if meaning is not Silence.UNCLEAR:
                     cluster.record_progress(job)
                     together = meaning is Silence.TOGETHER
@@ -255,15 +256,14 @@ class Sweep:
     def _forget(self, node_entry: NodeEntry) -> None:
         """Drop a node that no job refers to. Short-lived pods would otherwise grow the table without bound."""
         cluster = self.cluster
-        if (
-            not node_entry.reported_jobs() & cluster.jobs.keys()
-            and not cluster.shares.get(node_entry.node, set()) & cluster.live.keys()
-        ):
+        reports_known_job = node_entry.reported_jobs() & cluster.jobs.keys()
+        is_offered_to_live_job = cluster.shares.get(node_entry.node, set()) & cluster.live.keys()
+        if not reports_known_job and not is_offered_to_live_job:
             del cluster.table.nodes[node_entry.node]
             cluster.shares.pop(node_entry.node, None)
             cluster.book.forget(node_entry.node)
 
-    def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence: float) -> Silence:
+    def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence_now: float) -> Silence:
         """Classify a node's expired lease by the latest contact with any other node of its attempt.
 
         recent               LOST: only this node is missing
@@ -281,50 +281,54 @@ class Sweep:
             if node not in {node_entry.node, *job.journaled.silent} and node in self.cluster.table.nodes
         ]
         # Add to each node's silence how long it had gone without an acknowledgement when it last reported.
-        contact_ages_s = [silence - peer.heard + (peer.report.quiet_s if peer.report else 0.0) for peer in peers]
+        contact_ages_s = [silence_now - peer.heard + (peer.report.quiet_s if peer.report else 0.0) for peer in peers]
         lease_s = job.spec.restart.lease_s
         meaning = classify_silence(contact_ages_s, lease_s)
-        stalled_peer = any(silence - peer.renewed < lease_s for peer in peers)  # reachable, so it will report again
+        stalled_peer = any(silence_now - peer.renewed < lease_s for peer in peers)  # reachable, so it will report again
         return Silence.UNCLEAR if meaning is Silence.TOGETHER and stalled_peer else meaning
 
-    def _allocate(self, silence: float) -> None:
+    def _allocate(self, silence_now: float) -> None:
         """Run the scheduler periodically even without events: quarantines and reconnect deadlines expire."""
-        if silence - self._allocated_at >= ALLOCATE_S:
-            self._allocated_at = silence
-            for job in self._workloads.abandoned_jobs(silence):
+        if silence_now - self._allocated_at >= ALLOCATE_S:
+            self._allocated_at = silence_now
+            for job in self._workloads.abandoned_jobs(silence_now):
                 self.cluster.emit(job, Command("preempt", who="the coordinator, because all the job's pods are gone"))
             # Mark the allocation as outdated, so that `schedule` computes it again.
             self.cluster.scheduler.touch()
         self.cluster.schedule()
 
     def _sample_series(self, job: JobRecord) -> None:
-        """Sample rank 0's step time, and the memory and GPUs of a bounded number of nodes, for the charts."""
+        """Add a sample to the job's charts. The step time, the metrics and the saves come from its first node."""
         current = job.state.current
         node_entry = self.cluster.table.nodes.get(current.nodes[0]) if current else None
         report = node_entry.job(job.id) if node_entry else None
-        is_current = report is not None and current is not None and report.attempt == current.number
-        rows, metrics = (report.rows, report.metrics) if report is not None and is_current else (b"", {})
         now = self.cluster.clock.now()
-        job.series.sample(now, job.state.attempt, rows, metrics)
 
-        if report is not None and is_current and job.state.stage is Stage.RUNNING:
-            # Either this attempt has a span in which its ranks stood still, or a hang is suspected.
-            is_stalled = job.state.attempt in job.views.standstill.latest.spans or job.journaled.suspected is not None
-            accounts = unpack_accounts(report.accounts).values()
-            job.series.sample_saves(now, job.state.attempt, accounts, is_stalled=is_stalled)
+        if report is None or current is None or report.attempt != current.number:
+            job.series.sample(now, job.state.attempt, b"", {})  # this attempt has no heartbeats and no metrics yet
+        else:
+            job.series.sample(now, job.state.attempt, report.rows, report.metrics)
+            if job.state.stage is Stage.RUNNING:
+                has_stood_still = job.state.attempt in job.views.standstill.latest.spans
+                is_stalled = has_stood_still or job.journaled.suspected is not None
+                time_accounts = unpack_accounts(report.accounts).values()
+                job.series.sample_saves(now, job.state.attempt, time_accounts, is_stalled=is_stalled)
+        self._sample_usage(job, now)
 
+    def _sample_usage(self, job: JobRecord, now: float) -> None:
+        """Sample the memory and the GPUs of at most ALL_CHARTED_NODES nodes, spread evenly over the attempt."""
+        current = job.state.current
         # An attempt is `down` once its processes are gone from all nodes.
-        if current is not None and not current.down and job.series.is_usage_due(now):
-            table = self.cluster.table.nodes
-            nodes = current.assignments
-            stride = -(-len(nodes) // ALL_CHARTED_NODES)  # rounded up
-            charted_assignments = nodes[::stride]
-            usage = []
-            for assignment in charted_assignments:
-                node = table.get(assignment.node)
-                if node is not None and node.connected:
-                    usage.append((node.vitals, assignment.devices, node.usage(job.id, current.number)))
-            job.series.sample_usage(now, current.number, usage)
+        if current is None or current.down or not job.series.is_usage_due(now):
+            return
+
+        stride = -(-len(current.assignments) // ALL_CHARTED_NODES)  # rounded up
+        usage = []
+        for assignment in current.assignments[::stride]:
+            node = self.cluster.table.nodes.get(assignment.node)
+            if node is not None and node.connected:
+                usage.append((node.vitals, assignment.devices, node.usage(job.id, current.number)))
+        job.series.sample_usage(now, current.number, usage)
 
     def _correct_clock_jump(self) -> None:
         """Compensate for wall-clock jumps so that they do not affect max_duration."""
@@ -344,7 +348,7 @@ class Sweep:
         if limit is not None and not job.journaled.duration_over and self._wall() - job.clock_from >= limit:
             self.cluster.emit(job.id, DurationOver())
 
-    def _alive_without_steps(self, job: JobRecord) -> None:
+    def _check_stepless_start(self, job: JobRecord) -> None:
         """Mark a script without steps as started once it has run long enough; no report would trigger that."""
         current = job.state.current
         since = job.journaled.running_since.get(current.number) if current else None

@@ -96,7 +96,11 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         if hurried or not _is_due(job, cluster.clock.now()) or _is_healthy(cluster, job, current):
             return
         job.watch.looked_at = cluster.clock.now()
+    _run_full_check(cluster, job, current)
 
+
+def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> None:
+    """Give every rank's row to the detector, and journal what it finds. Do nothing unless all nodes report."""
     rows_by_node = cluster.table.rows(job.id, current.number, current.nodes)
     if rows_by_node is None or any(not cluster.table.nodes[node].connected for node in rows_by_node):
         return

@@ -165,17 +165,19 @@ class GrowthDetector:
         # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
         least_growth = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
         for trend in track.trends(last, _WARN_PARTS, least_growth):
-            # The second estimate is the lower one if the window had peaks, such as evaluations, which will recur.
-            room = min(track.room[last], trend.first_room - trend.taken)
-            # Growth that flattens out is probably a cache that fills.
+            # `to_come` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
+            # The remaining windows are shorter, and could only miss that flattening, so they are not tried.
             if trend.to_come < _OVERSHOOT * track.room[last]:
-                return None  # shorter windows show less of the curve
+                return None
 
             costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
             is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
             if is_brief or costs_no_room or not _spans_steps(track, trend):
                 continue
 
+            # `first_room` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
+            # 15 GB, the second term gives the 25 GB that are really left for the leak.
+            room = min(track.room[last], trend.first_room - trend.taken)
             growth = self._describe(watched, trend, room, _WARN_PARTS)
             in_workers = growth.role is Role.LOADER
             # Until it has taken its share of the room, the growth may still be a cache.

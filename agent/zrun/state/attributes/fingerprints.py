@@ -99,11 +99,15 @@ class Fingerprinter(Walker):
         if not is_watched(value):
             return None
 
-        public = {
-            name: member if _digest_of_buffer(member) is None else _digest_of_buffer(member)
-            for name, member in attributes_of(value).items()
-            if "cache" not in name and (not name.startswith("_") or package_of(type(member)) == "ctypes")
-        }
+        public = {}
+        for name, member in attributes_of(value).items():
+            if "cache" in name:  # a cache changes with use, and losing it does no harm
+                continue
+            # A `multiprocessing.Value` keeps its number in a private ctypes object, so those count as public.
+            if name.startswith("_") and package_of(type(member)) != "ctypes":
+                continue
+            public[name] = member if _digest_of_buffer(member) is None else _digest_of_buffer(member)
+
         length = None
         with suppress(Exception):
             length = len(value)

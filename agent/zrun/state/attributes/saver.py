@@ -62,7 +62,7 @@ class AttributeSaver:
         `by_hook` says that start hooks have set them. `built_by_restore` has the paths of the objects that a resume has
         rebuilt from their records. They exist already, but remain late: the next restart will lack them again.
         """
-        survey = self._finder.find(lambda path, _: path in built_by_restore)
+        survey = self._finder.find(is_late=lambda path, _: path in built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
             if path not in built_by_restore:
                 self._set_up_objects[path] = type(entry.value)
@@ -73,6 +73,7 @@ class AttributeSaver:
                 continue
             self._baseline[path] = fingerprint
 
+            # Some values are saved even if they never change, because a restart might give them another value.
             is_selected = save_rule(path, self._own_tensors(entry.value))
             is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
             if saves_state_dict(survey, entry) or is_generator(entry.value):
@@ -81,7 +82,8 @@ class AttributeSaver:
                 if self._check_savable(survey, entry, by_hook=by_hook):
                     self.paths_to_save.add(path)
             elif by_hook or entry.key in self._finder.load_hook_names:
-                # It is saved only once it changes, but a resume may miss it even unchanged if it cannot be saved.
+                # This value is not saved until it changes. But a start hook has made it, or a *load hook* such as
+                # on_load_checkpoint mentions it. A resume may miss such a value if it cannot be saved, so check now.
                 self._check_savable(survey, entry, by_hook=by_hook)
         return survey
 

@@ -53,11 +53,14 @@ def shared_modules(model: ModuleIndex) -> dict[str, str]:
     """Map each repeated child of a module to its first name. The index lists it once, state_dict() every time."""
     shared = {}
     for name, module in model.modules.items():
-        first: dict[int, str] = {}
-        for own, child in module._modules.items():  # noqa: SLF001 - named_children() omits repetitions
-            full = f"{name}.{own}" if name else own
-            if child is not None and first.setdefault(id(child), full) != full:
-                shared[full] = first[id(child)]
+        first_names: dict[int, str] = {}
+        for child_name, child in module._modules.items():  # noqa: SLF001 - named_children() omits repetitions
+            if child is None:
+                continue
+            full_name = f"{name}.{child_name}" if name else child_name
+            first_name = first_names.setdefault(id(child), full_name)
+            if first_name != full_name:
+                shared[full_name] = first_name
     return shared
 
 
@@ -66,8 +69,10 @@ def expand_shared(keys: Iterable[str], shared: Mapping[str, str]) -> dict[str, s
 
     If `decoder` is the same module as `encoder`, the result has {"decoder.weight": "encoder.weight"}.
     """
-    known = {key: key for key in keys}
+    saved_keys = {key: key for key in keys}
     # The deepest first, so that an outer alias also repeats the keys of the inner ones.
-    for alias, first in sorted(shared.items(), key=lambda pair: -pair[0].count(".")):
-        known |= {alias + key[len(first) :]: same for key, same in known.items() if key.startswith(f"{first}.")}
-    return {key: same for key, same in known.items() if key != same}
+    for alias, first_name in sorted(shared.items(), key=lambda pair: -pair[0].count(".")):
+        for key, saved_key in list(saved_keys.items()):
+            if key.startswith(f"{first_name}."):
+                saved_keys[alias + key.removeprefix(first_name)] = saved_key
+    return {key: saved_key for key, saved_key in saved_keys.items() if key != saved_key}

@@ -67,7 +67,7 @@ class Host:
             launchers.watch(str(Path.cwd()), arguments)
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
                 hooks.listen(self._new_processes.examine)
-                # `is_program` means a whole command, such as `bash run.sh`, and not just a training script. It may
+                # `is_program` means a command that runs once per node, or one that is no Python script. It may
                 # replace this process through exec. execv is routed to execve, so that one hook handles both.
                 if command is not None and command.is_program:
                     hooks.around("execve", self._execute)

@@ -36,32 +36,36 @@ class LogQuery:
     """Return only lines after this cursor, including newer attempts unless `attempt` is set."""
 
 
-def query_logs(folder: RunFolder, query: LogQuery, wanted: Filter, named: set[int]) -> dict[str, Any]:
-    """Return `attempt`, `ranks`, `lines` and optionally `cursor`. `named` are the ranks named in incidents."""
+def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_ranks: set[int]) -> dict[str, Any]:
+    """Return `attempt`, `ranks`, `lines` and optionally `cursor`. `blamed_ranks` are those named in incidents."""
     if query.after:
-        return _since(folder, query, wanted)
+        return _since(folder, query, line_filter)
 
     attempt = files.select_attempt(folder, query.attempt)
     ranks = files.ranks(folder, attempt)
-    missing = sorted((wanted.ranks or frozenset()) - set(ranks))
+    missing = sorted((line_filter.ranks or frozenset()) - set(ranks))
     if missing and not query.follow:
         raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
 
-    follower = Follower(folder, wanted, [attempt]) if query.follow else None
+    follower = Follower(folder, line_filter, [attempt]) if query.follow else None
     if query.first_error:
         lines = merge.first_error(
-            folder, [attempt], {(attempt, rank) for rank in named}, wanted, min(query.tail, merge.AFTER_ERROR)
+            folder,
+            [attempt],
+            {(attempt, rank) for rank in blamed_ranks},
+            line_filter,
+            min(query.tail, merge.AFTER_ERROR),
         )
     else:
-        lines = merge.last_lines(folder, [attempt], wanted, query.tail, follower, MAX_SCAN_BYTES)
+        lines = merge.last_lines(folder, [attempt], line_filter, query.tail, follower, MAX_SCAN_BYTES)
 
     cursor_field = {"cursor": follower.cursor} if follower is not None else {}
     return {"attempt": attempt, "ranks": ranks, "lines": lines, **cursor_field}
 
 
-def _since(folder: RunFolder, query: LogQuery, wanted: Filter) -> dict[str, Any]:
+def _since(folder: RunFolder, query: LogQuery, line_filter: Filter) -> dict[str, Any]:
     try:
-        follower = Follower(folder, wanted, [], query.after, newer=query.attempt is None)
+        follower = Follower(folder, line_filter, [], query.after, newer=query.attempt is None)
     except ValueError as error:
         raise UsageError("after= is not a valid cursor", "use the cursor from the previous response") from error
     lines = follower.new()

@@ -267,15 +267,7 @@ class HangDetector:
             self._observe(row, nodes.get(row.rank, ""), names.get(row.rank, ""), positions.get(row.rank, ()), now)
             for row in unfinished_rows
         ]
-        is_any_in_collective = any(observed.inside for observed in live_ranks)
-        live_ranks = [
-            self._with_stepless_limit(observed, now) if is_any_in_collective and not observed.row.step else observed
-            for observed in live_ranks
-        ]
-        live_ranks = [
-            self._with_post_training_limit(observed, others_ended=len(unfinished_rows) < len(rows))
-            for observed in live_ranks
-        ]
+        live_ranks = self._adjust_limits(live_ranks, now, others_ended=len(unfinished_rows) < len(rows))
 
         events = self._track_suspension(live_ranks, now)
         if self._suspended:
@@ -378,6 +370,14 @@ class HangDetector:
         stages = self.stages.get(row.rank, ())
         return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
 
+    def _adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
+        """Replace the phase's limit where it does not fit: in a loop that shows no steps, and after the training."""
+        if any(observed.inside for observed in live_ranks):
+            live_ranks = [
+                observed if observed.row.step else self._with_stepless_limit(observed, now) for observed in live_ranks
+            ]
+        return [self._with_post_training_limit(observed, others_ended=others_ended) for observed in live_ranks]
+
     def _with_stepless_limit(self, observed: ObservedRank, now: float) -> ObservedRank:
         """Give a rank that shows no steps a limit that is based on the time between its collectives.
 
@@ -467,10 +467,10 @@ class HangDetector:
         are_others_exiting = all(observed.row.phase in {Phase.EXIT, Phase.DONE} for observed in live_ranks)
         window = max(EXIT_WINDOW_S, self.limits.of(Phase.EXIT).seconds) if are_others_exiting else EXIT_WINDOW_S
         since_exit_s = now - max(self._ranks[row.rank].finished_at for row in finished_rows)
-        if (
-            since_exit_s < window
-            or min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks) < window
-        ):
+        if since_exit_s < window:
+            return None
+        shortest_wait_s = min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks)
+        if shortest_wait_s < window:
             return None
 
         exited_ranks = [

@@ -100,31 +100,6 @@ from zrun.decisions.root_cause.legacy import with_error_codes
 from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.spec.job import spec_from_dict
 
-
-def grow(context: EventContext, step: int) -> None:
-    """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
-    job = context.job
-    current = job.current
-    spec = context.spec
-    if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
-        return
-    # Growing needs a step since the resume, permission to restart, and saved work that loads at another size.
-    if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
-        return
-
-    new_nodes = find_available_nodes(job.nodes.values(), spec, current.nodes)[
-        : spec.nodes_max - len(current.assignments)
-    ]
-    if new_nodes:
-        count = len(current.assignments) + len(new_nodes)
-        context.record("grows", attempt=current.number, step=step, nodes=new_nodes)
-        restart_gracefully(
-            context,
-            spec.stop_grace_s,
-            f"{', '.join(new_nodes)} available: growing from {len(current.assignments)} to {count} nodes",
-        )
-
-
 HISTORY_LINES: Final = 60
 """The number of history lines included in the error for an illegal transition."""
 
@@ -154,21 +129,27 @@ class JobMachine:
         published_state = (job.state, job.reason)
 
         if job.spec is not None or isinstance(event, Submitted):
-            stage_and_attempt = (job.stage, job.attempt)
-            reporting_node = _dispatch(context, event)
-            is_only_member_report = nodes.is_member(job, reporting_node) and job.due > now
-            _fire_timers(context)
-            _advance(context)
-            if (
-                not is_only_member_report or (job.stage, job.attempt) != stage_and_attempt
-            ):  # a member's report alone changes no spare
-                _update_spares(job)
-            negotiate_common_step(job, reporting_node)
-            self._desired_state_key = send_desired_states(context, reporting_node, self._desired_state_key)
+            self._process(context, event)
 
         if (job.state, job.reason) != published_state:
             context.actions.append(PublishState(job.state, job.reason, number))
         return context.actions
+
+    def _process(self, context: EventContext, event: Event) -> None:
+        """Apply the event, fire the timers, take the transitions, and bring the spares and the orders up to date."""
+        job = context.job
+        stage_and_attempt = (job.stage, job.attempt)
+        reporting_node = _dispatch(context, event)
+        # A report is routine if it comes from one of the attempt's own nodes, and no timer is due.
+        is_routine_report = nodes.is_member(job, reporting_node) and job.due > context.now
+        _fire_timers(context)
+        _advance(context)
+
+        are_spares_current = is_routine_report and (job.stage, job.attempt) == stage_and_attempt
+        if not are_spares_current:
+            _update_spares(job)
+        negotiate_common_step(job, reporting_node)
+        self._desired_state_key = send_desired_states(context, reporting_node, self._desired_state_key)
 
 
 def _dispatch(context: EventContext, event: Event) -> str:
@@ -283,6 +264,29 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
     start.track_setup(context, node)
     commands.handle_termination_notice(context, node, term_seen=event.term_seen)
     return event.node
+
+
+def grow(context: EventContext, step: int) -> None:
+    """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
+    job = context.job
+    current = job.current
+    spec = context.spec
+    if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
+        return
+    # Growing needs a step since the resume, permission to restart, and saved work that loads at another size.
+    if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
+        return
+
+    free_places = spec.nodes_max - len(current.assignments)
+    new_nodes = find_available_nodes(job.nodes.values(), spec, current.nodes)[:free_places]
+    if new_nodes:
+        count = len(current.assignments) + len(new_nodes)
+        context.record("grows", attempt=current.number, step=step, nodes=new_nodes)
+        restart_gracefully(
+            context,
+            spec.stop_grace_s,
+            f"{', '.join(new_nodes)} available: growing from {len(current.assignments)} to {count} nodes",
+        )
 
 
 def _update_spares(job: Job) -> None:

@@ -50,31 +50,10 @@ GATHER: Final = "gather"
 """The timer of the brief wait for more nodes than the minimum; see `wait_for_more_nodes`."""
 SHORTAGE: Final = "shortage"
 """The timer for `placement.wait`, after which a job that lacks nodes ends as preempted."""
-
-
-def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
-    """Return whether to wait for more than `node_count` nodes, which happens only before a launch's first attempt.
-
-    Agents that start together join at different times, and an elastic job would have to restart to grow. Since V7, a
-    launch that takes over an unfinished job waits too.
-    """
-    job = context.job
-    most = context.spec.nodes_max
-    is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
-    if node_count >= most or (job.attempt > job.launched_after and not is_relaunch):
-        context.cancel_timers(GATHER)
-        job.gather_until = None
-        return False
-    if job.gather_until is None:
-        job.gather_until = context.now + context.spec.placement.gather_s
-        context.set_timer_at(GATHER, job.gather_until)
-    return context.now < job.gather_until
-
-
 BACKOFF = "backoff"
 """The timer for the delay before a restart."""
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
-"""Message suffixes for the in-memory tiers."""
+"""Message suffixes for a resume from a snapshot, by where that was kept."""
 
 
 def try_to_start(context: EventContext) -> None:
@@ -95,30 +74,11 @@ def try_to_start(context: EventContext) -> None:
     previous_nodes = job.current.nodes if job.current is not None else ()
     # The range of nodes narrows to a single size if the job's saved work loads only at that size.
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), previous_nodes, job.spares)
-    cannot_restart = not placement.nodes and job.stage is Stage.RETRYING
-    if cannot_restart and all(member.leaving_in_s is not None for member in members(job)):
-        leaving = f"all nodes of the job are leaving ({', '.join(previous_nodes)})"
-        saves = describe_saves(job)
-        if job.policy >= Policy.V8 and job.current is not None and job.current.outcome == "stopped":
-            saves = describe_final_save(job, job.current)
-        conclusion = Conclusion(Stage.PREEMPTED, leaving, saves)
-        # Before V8, the job ended here without writing its snapshot to disk.
-        persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
-        return
-
     if not placement.nodes:
-        persist.write_while_waiting(context)
-        schedule_readmission(context)
-        wait_s = context.spec.placement.wait_s
-        # A node that the job has excluded as suspect is taken back at the READMIT timer. Under srun, the wait for
-        # missing nodes would expire sooner and end the job, so since V3 it does not begin before then.
-        readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
-        requirement = describe_requirement(job)
-        # A scheduler may have resumed the job on an allocation that is within its range, and yet too small.
-        may_expire = job.stage is Stage.RETRYING or bool(requirement)
-        if wait_s is not None and may_expire and SHORTAGE not in job.timers and not readmitting:
-            context.set_timer(SHORTAGE, wait_s)
-        context.set_reason("; ".join(filter(None, [placement.reason, requirement, job.waits])))
+        if job.stage is Stage.RETRYING and all(member.leaving_in_s is not None for member in members(job)):
+            _end_as_preempted(context, previous_nodes)
+        else:
+            _wait_for_missing_nodes(context, placement.reason)
         return
 
     if wait_for_more_nodes(context, len(placement.nodes)):
@@ -127,6 +87,58 @@ def try_to_start(context: EventContext) -> None:
     # If the job asks for a node check before its start, this begins the check, and a later call starts the attempt.
     if not request_start_check(context, placement.nodes):
         _start_attempt(context, placement.nodes, placement.reason)
+
+
+def _end_as_preempted(context: EventContext, leaving_nodes: tuple[str, ...]) -> None:
+    """End a job that cannot restart, because all its nodes have announced that they are leaving."""
+    job = context.job
+    leaving = f"all nodes of the job are leaving ({', '.join(leaving_nodes)})"
+    saves = describe_saves(job)
+    if job.policy >= Policy.V8 and job.current is not None and job.current.outcome == "stopped":
+        saves = describe_final_save(job, job.current)
+    conclusion = Conclusion(Stage.PREEMPTED, leaving, saves)
+    # Before V8, the job ended here without writing its snapshot to disk.
+    persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
+
+
+def _wait_for_missing_nodes(context: EventContext, reason: str) -> None:
+    """Report that the job has too few nodes, and set the SHORTAGE timer if the wait for them is limited."""
+    job = context.job
+    persist.write_while_waiting(context)
+    schedule_readmission(context)
+
+    wait_s = context.spec.placement.wait_s
+    # A node that the job has excluded as suspect is taken back at the READMIT timer. Under srun, the wait for
+    # missing nodes would expire sooner and end the job, so since V3 it does not begin before then.
+    readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
+    # Normally only a restart's wait is limited. But if the saved work loads only on a certain number of nodes, a
+    # scheduler may have resumed the job on fewer, and that wait must end too.
+    size_requirement = describe_requirement(job)
+    may_expire = job.stage is Stage.RETRYING or bool(size_requirement)
+    if wait_s is not None and may_expire and SHORTAGE not in job.timers and not readmitting:
+        context.set_timer(SHORTAGE, wait_s)
+    context.set_reason("; ".join(filter(None, [reason, size_requirement, job.waits])))
+
+
+def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
+    """Return whether to wait for more than `node_count` nodes, although these would be enough to start.
+
+    Agents that start together join at different times, and an elastic job would have to restart to grow. So a launch's
+    first attempt waits briefly, but a restart does not.
+    """
+    job = context.job
+    # A launch that takes over an unfinished job waits too, while some nodes of the old attempt have not reported.
+    is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
+    is_restart = job.attempt > job.launched_after and not is_relaunch
+    if node_count >= context.spec.nodes_max or is_restart:
+        context.cancel_timers(GATHER)
+        job.gather_until = None
+        return False
+
+    if job.gather_until is None:
+        job.gather_until = context.now + context.spec.placement.gather_s
+        context.set_timer_at(GATHER, job.gather_until)
+    return context.now < job.gather_until
 
 
 def _name_cause(job: Job, incident: Incident) -> str:
@@ -282,24 +294,30 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
 
-    origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
-    # The first step is one that zrun leaves out because of bad data.
-    if any_batch_at(event.first_step) in current.quarantined:
-        origin += " and skipped it"
-    if not event.first_step and current.delegated:
-        origin = "is running; its steps are not watched"
-    if event.resumed_step:
-        previous = job.attempts[-2] if len(job.attempts) > 1 else current
-        is_clean = previous is not current and previous.outcome != "fault" and previous.reached == event.resumed_step
-        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
-        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
-
+    origin = _describe_origin(job, current, event, tier)
     if is_correction:
         _correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
         return
     record_recovery(context, origin)
     context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
+
+
+def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, tier: str) -> str:
+    """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
+    if event.resumed_step:
+        previous = job.attempts[-2] if len(job.attempts) > 1 else current
+        is_clean = previous is not current and previous.outcome != "fault" and previous.reached == event.resumed_step
+        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
+        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
+    if not event.first_step and current.delegated:  # a rank has left its work to other processes
+        return "is running; its steps are not watched"
+
+    origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    # The first step is one that zrun leaves out because of bad data.
+    if any_batch_at(event.first_step) in current.quarantined:
+        origin += " and skipped it"
+    return origin
 
 
 def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:
@@ -345,7 +363,7 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
     not seen where the failed attempt ended, or where this one has resumed.
     """
     failed_attempt = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
-    if current.first_step == 0 and context.job.best_step:
+    if current.first_step == 0 and context.job.best_step:  # 0 means that it has started without showing a step
         return
 
     incident.recovered_s = context.now - incident.opened_at
@@ -426,10 +444,9 @@ def finish_if_done(context: EventContext) -> None:
     current.ended_at = context.now
     current.down = True
     record_recovery(context, "finished")
+    # After a success, the nodes delete the checkpoints that zrun has kept only as a cache. Drop them from the list now.
     disposable_steps = [step for node in members(job) for step in node.disposable]
-    handle_pruned(
-        context, CheckpointsPruned(current.number, disposable_steps)
-    )  # their node deletes them as it is released
+    handle_pruned(context, CheckpointsPruned(current.number, disposable_steps))
 
     only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
     last_step = current.resumed_step if only_resumed else current.last_step

@@ -30,13 +30,13 @@ class OwnFolders:
     folder, the ledger must know every folder in it too. All methods may raise OSError.
     """
 
-    def __init__(self, entries: Sequence[Entry], of_first_start: frozenset[Path] = frozenset()) -> None:
+    def __init__(self, entries: Sequence[Entry], created_before_job: frozenset[Path] = frozenset()) -> None:
         """Collect the job's paths from the ledger's `entries`.
 
         Under srun, the script runs for a while before its tasks become a job. `created_before_job` has the folders and
         files that it has created in that time. Such a file is treated like a folder.
         """
-        self._of_first_start = of_first_start
+        self._created_before_job = created_before_job
         self._saved = set(history.replay(entries))
         """The files of the script's saves that should still exist."""
         self._framework_saves = _paths(entries, "saved", "saving", "extra-save")
@@ -55,12 +55,12 @@ class OwnFolders:
         """The saves, the folders that were made for them, and the frameworks' output directories."""
 
         paths = _paths(entries, CREATED, "written") | _paths(entries, "moved", key="target") | self._outputs
-        self._known = {ancestor for path in paths | of_first_start for ancestor in (path, *path.parents)}
+        self._known = {ancestor for path in paths | created_before_job for ancestor in (path, *path.parents)}
         """All that the job has written, and the folders above that."""
 
         # Never rename a folder that holds the working directory, or zrun's own files.
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
-        created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, of_first_start)}
+        created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, created_before_job)}
         self._renamable = {path for path in created if not _holds(path, in_use)}
         """The folders that the job has created. Each is renamed only if `_is_own` finds nothing of others in it."""
 
@@ -83,7 +83,7 @@ class OwnFolders:
 
         A large folder without output may be a data set that the script has downloaded, and is left alone.
         """
-        is_nearby = folder in named_folders or folder.is_relative_to(Path.cwd()) or folder in self._of_first_start
+        is_nearby = folder in named_folders or folder.is_relative_to(Path.cwd()) or folder in self._created_before_job
         return _holds(folder, self._outputs) or (is_nearby and _is_small(folder))
 
     def _mentioned_in(self, text: str) -> set[Path]:

@@ -78,15 +78,18 @@ class FileOperations:
             self._write(path, event.kind or file_types.kind_of_name(path), event.holds)
         elif event.operation is Operation.MAKE_FOLDER:
             self._recorder.record_folder(staging.final_name(event.path))
-        elif (event.is_removal or event.target) and self._is_housekeeping(event.target or event.path):
-            pass  # a read error in a checkpoint that zrun prunes must not end the tracking
-        elif event.target is not None:
-            self._move(event.path, event.target)
-        elif event.changes():  # a removal that can succeed
+        elif event.target is not None:  # only a move has a target
+            if not self._is_housekeeping(event.target):
+                self._move(event.path, event.target)
+        # `changes` is empty for a removal that is bound to fail, such as os.remove() of a folder.
+        elif event.is_removal and not self._is_housekeeping(event.path) and event.changes():
             self._remove(event.path)
 
     def _is_housekeeping(self, path: Path) -> bool:
-        """Whether the path is in the control folder of zrun's own checkpoints."""
+        """Whether the path is in the control folder of zrun's own checkpoints.
+
+        Such operations are not followed: a read error in a checkpoint that zrun prunes must not end the tracking.
+        """
         return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
