@@ -8,7 +8,8 @@ from tests.support.e2e.script_lines import line_of
 pytestmark = pytest.mark.long
 
 SCRIPT = "different_paths.py"
-MANY_RESTARTS = "max_restarts: 20, budgets: {crash: 20, hang: 20}"
+MANY_RESTARTS = "policy: on-failure, max_restarts: 20, budgets: {crash: 20, hang: 20}"
+"""By default, a job that cannot resume ends at its first proved disagreement."""
 EXITED = None
 GATHER = "all_gather_into_tensor"
 
@@ -41,6 +42,8 @@ def check(job, ways):
             assert path["exited"] == (place is EXITED), way
             if place is not EXITED:
                 marker, collective, module = place
+                if way == "fsdp2:skip" and path["ran_ahead"]:  # Gloo has let rank 0 through to the next module
+                    marker = "TEXT"
                 assert path["where"].endswith(line_of(SCRIPT, marker)), way
                 assert (path["collective"], path["module"]) == (collective, module), way
     own_lines = [line for line in job.output().splitlines() if not line.startswith("[rank ")]  # gloo speaks of a crash
@@ -55,3 +58,24 @@ def test_on_gpus(null_gpu_job):  # noqa: F811
     job = null_gpu_job(f"{SCRIPTS / SCRIPT} {' '.join(ON_GPU)}", restart=MANY_RESTARTS)
     check(job, ON_GPU)
     assert all(incident["paths"][0]["ran_ahead"] for incident in incidents(job))
+
+
+GETS_THROUGH = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+is_sender = dist.get_rank() == 0
+dist.barrier()
+dist.broadcast(torch.zeros(16 if is_sender else 8), src=0)
+dist.all_reduce(torch.zeros(1))
+"""
+
+
+def test_a_rank_that_gets_through_the_collective_that_aborts_its_peer(make_job, tmp_path):
+    script = tmp_path / "gets_through.py"
+    script.write_text(GETS_THROUGH)
+    job = make_job(str(script), restart="policy: never")
+    assert job.run() != 0
+    (incident,) = incidents(job)
+    groups = [(path["ranks"], path["collective"], path["bytes"]) for path in incident["paths"]]
+    assert groups == [([0], "broadcast", 64), ([1], "broadcast", 32)], job.story()

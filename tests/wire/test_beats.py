@@ -76,6 +76,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "sharded_modules": {"0": {"7:5": "vision"}},
         "standings": {"0": [[1]]},
         "meetings": {"0": MeetingPosition(7, 4)},
+        "previous_collectives": {"0": [[1, 6, 2, 64, 0]]},
         "memory": MemoryCopy(1, 2),
         "held": HeldMemory(standbys=5),
         "usage": NodeUsage(shm_bytes=5),

@@ -91,6 +91,7 @@ def build_job_report(
             for rank, worker in record.ranks.items()
             if (beat := worker.heartbeat) and beat.meetings and now - last_progress_at[rank] >= STILL_S
         },
+        previous_collectives=_pack_previous_collectives(standings),
         sharded_modules=_sharded_modules(state, attempt, standings),
         collective_timeout_s=record.collective_timeout_s,
         standbys=standbys,
@@ -176,6 +177,13 @@ def _measured(workers: Collection[WorkerRecord]) -> dict[str, Any]:
     if not all(worker.measured for worker in workers):
         return {}
     return merge_measurements(worker.measured for worker in workers)
+
+
+def _pack_previous_collectives(standings: dict[int, list[GroupPosition]]) -> dict[str, list[list[int]]]:
+    return {
+        str(rank): [position.previous.pack() for position in positions if position.previous is not None]
+        for rank, positions in standings.items()
+    }
 
 
 def _sharded_modules(

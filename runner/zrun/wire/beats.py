@@ -33,6 +33,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     usage: NodeUsage | None = None
     sharded_modules: dict[str, dict[str, str]] = {}
     meetings: dict[str, MeetingPosition] = {}
+    previous_collectives: dict[str, list[list[int]]] = {}
 
 
 class VitalsBeat(msgspec.Struct, frozen=True, array_like=True):

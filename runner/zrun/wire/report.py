@@ -304,6 +304,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """That group may be waiting for work, so standing still is no hang."""
     meetings: dict[str, MeetingPosition] = {}
     """rank -> its position in zrun's own exchanges, while it stands still."""
+    previous_collectives: dict[str, list[list[int]]] = {}
+    """Like `standings`, with the collective before the newest in each group."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

@@ -9,11 +9,12 @@ from tests.support.cli.views import render
 from tests.support.decisions.heartbeats import row
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.ipc.group_position import GroupPosition, find_modules
+from zrun.core.ipc.group_position import GroupPosition, find_modules, positions_in
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import RankPath, RollCalled
 from zrun.decisions.hang.paths import find_paths
+from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.spec.job import Restart
 from zrun.wire.report import Doing, JobReport
@@ -126,3 +127,22 @@ def test_a_device_that_is_ahead_names_the_module_at_which_the_sizes_differ():
     rows = {rank: replace(row(rank, 3), flags=RowFlag.ALIVE | RowFlag.DEVICE_STALLED) for rank in range(2)}
     paths = find_paths(rows, {0: [ahead], 1: [behind]}, [JobReport(Doing.RUNNING, 1, 1, sharded_modules=modules)])
     assert [(path.bytes, path.module) for path in paths] == [(64, "vision"), (32, "text")]
+
+
+@pytest.mark.parametrize("peer_bytes", [32, 64])
+def test_a_host_that_got_through_the_mismatched_collective_is_compared_at_that_one(peer_bytes):
+    def gather(sequence, size, module, left_at=0.0):
+        return CollectiveRecord(sequence, GATHER, 7, size, 1.0, left_at, 3, sequence, module=module)
+
+    rings = {0: [gather(98, 64, 1, left_at=2.0), gather(99, 32, 2)], 1: [gather(98, peer_bytes, 2)]}
+    standings = {rank: list(positions_in(ring, [7]).values()) for rank, ring in rings.items()}
+    if peer_bytes == 64:
+        assert describe_mismatch(standings) == ()
+        return
+
+    names = {1: "vision", 2: "text"}
+    modules = {str(rank): find_modules(standings[rank], ring, names) for rank, ring in rings.items()}
+    rows = {rank: replace(row(rank, 3), flags=RowFlag.ERROR_REPORT) for rank in rings}
+    paths = find_paths(rows, standings, [JobReport(Doing.RUNNING, 1, 1, sharded_modules=modules)])
+    assert describe_mismatch(standings) == (f"different sizes in {GATHER} #98: rank 0 64 bytes; rank 1 32 bytes",)
+    assert [(path.bytes, path.module, path.ran_ahead) for path in paths] == [(64, "vision", True), (32, "text", False)]

@@ -110,7 +110,9 @@ def test_a_worker_killed_after_a_notice_is_charged_as_a_preemption(
 
 @pytest.mark.long
 def test_ranks_on_two_nodes_that_take_different_paths_get_one_verdict(make_cluster: Callable[..., Cluster]) -> None:
-    job = make_cluster("a", "b").job(f"{SCRIPTS / 'different_paths.py'} fsdp2:save fsdp2:skip")
+    job = make_cluster("a", "b").job(
+        f"{SCRIPTS / 'different_paths.py'} fsdp2:save fsdp2:skip", restart="policy: on-failure"
+    )
     assert job.run() == 0, job.story()
     save, skip = (incident["paths"] for incident in job.verdict["incidents"] if not incident["suspicion"])
     assert [(path["ranks"], path["exited"]) for path in save] == [([0], False), ([1], True)]

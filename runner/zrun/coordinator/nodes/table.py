@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from zrun.core.ipc.group_position import GroupPosition
+from zrun.core.ipc.group_position import GroupPosition, unpack_positions
 from zrun.core.ipc.rows import ROW, RankRow, count_completed, unpack_rows
 from zrun.decisions.views.ranks import NodeRows, Pace, pace
 from zrun.wire.beats import join, rows_in, unpack
@@ -163,7 +163,7 @@ class NodeEntry:
         standings: dict[int, list[GroupPosition]] = {}
         for rank, positions in job_report.standings.items():
             with contextlib.suppress(ValueError):
-                standings[int(rank)] = [GroupPosition.unpack(position) for position in positions]
+                standings[int(rank)] = unpack_positions(positions, job_report.previous_collectives.get(rank, []))
         return standings
 
     def rows_of(self, job: str, attempt: int) -> list[RankRow]:

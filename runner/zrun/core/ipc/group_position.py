@@ -31,6 +31,8 @@ _SIZES_FOLLOW: Final = -1
 """A marker in a packed position. No sequence number is negative, so it tells a device's tail from a host's."""
 _DEVICE_LEAD: Final = 4
 """A device with several streams may have reached this many collectives beyond the one that blocks it."""
+_HOST_LEAD: Final = 1
+"""A host may get through a collective that fails on a peer, and then waits in the next one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ class GroupPosition:
     `sequence` counts from 1, and `bytes` is the size of the first tensor argument. There are two variants:
 
     - On the host (`positions_in`), it is the newest collective that the rank has called. The rank is `inside` it until
-      it, or any later collective, has finished. Only this variant uses `blocking` and `oldest`.
+      it, or any later collective, has finished. Only this variant uses `blocking`, `oldest` and `previous`.
     - On a device (`position_on_device`), it is the newest collective that the GPU has reached. Only this variant uses
       `op_since` and `earlier_bytes`.
     """
@@ -60,6 +62,8 @@ class GroupPosition:
     """The group's oldest unfinished collective. None if there is none, or if it would just repeat this position."""
     earlier_bytes: tuple[int, ...] = ()
     """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
+    previous: "GroupPosition | None" = None
+    """The group's collective before this one. `pack` leaves it out, because a report has a separate field for it."""
 
     def back_to(self, sequence: int) -> "GroupPosition":
         """Return this position or an earlier one with the same `op`. Its size is 0 if that is unknown."""
@@ -109,6 +113,13 @@ class GroupPosition:
         return replace(position, oldest=cls.unpack(tail[:5])) if tail else position
 
 
+def unpack_positions(packed_positions: list[list[int]], packed_previous: list[list[int]]) -> list[GroupPosition]:
+    """Decode one rank's positions, and give each its group's previous collective. Raises ValueError as unpack does."""
+    previous = {position.group: position for position in map(GroupPosition.unpack, packed_previous)}
+    positions = map(GroupPosition.unpack, packed_positions)
+    return [replace(position, previous=previous.get(position.group)) for position in positions]
+
+
 def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> dict[int, GroupPosition]:
     """Return a rank's position by group, the most recently used last.
 
@@ -118,6 +129,7 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
     # `left_at` is 0 until a collective has finished.
     newest_finished = max((record.sequence for record in records if record.left_at), default=0)
     oldest: dict[int, GroupPosition] = {}
+    previous: dict[int, GroupPosition] = {}
     for record in records:
         inside = record.sequence > newest_finished
         blocking = inside and record.blocking
@@ -131,7 +143,9 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
             position = replace(position, oldest=oldest[record.group])
 
         positions.pop(record.group, None)  # so that the newest comes last
-        positions[record.group] = position
+        positions[record.group] = replace(position, previous=previous.get(record.group))
+        if record.op not in POINT_TO_POINT:
+            previous[record.group] = replace(position, oldest=None)
     return positions
 
 
@@ -161,7 +175,7 @@ def find_modules(
     """
     candidates = set()
     for position in positions:
-        lead = _DEVICE_LEAD if position.on_device else 0
+        lead = _DEVICE_LEAD if position.on_device else _HOST_LEAD
         for sequence in (position.first_unfinished.sequence, *range(position.sequence - lead, position.sequence + 1)):
             candidates.add((position.group, sequence))
 

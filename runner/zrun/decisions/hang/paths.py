@@ -41,7 +41,8 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
             module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
             # A call that only enqueues its collective returns at once, so the rank may be past the line that made it.
             has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
-            ran_ahead = position.on_device or has_returned
+            has_called_next = any(newest.previous is position for newest in standings[rank])
+            ran_ahead = position.on_device or has_returned or has_called_next
             path = structs.replace(path, collective=position.op, module=module, ran_ahead=ran_ahead)
             if sizes_differ and rank in mismatched:
                 path = structs.replace(path, bytes=position.bytes)

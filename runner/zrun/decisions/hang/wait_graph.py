@@ -246,10 +246,23 @@ def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
     """Return each rank's collective in the first mismatch of any group, finished or not. Empty if there is none."""
     for members in _by_group(standings):
         oldest = {rank: position.first_unfinished for rank, position in members.items()}
-        for positions in (oldest, members):
+        for positions in (oldest, members, _align_with_slowest(members)):
             if cause := find_mismatch(positions):
                 return {rank: positions[rank] for rank in cause.culprits}
     return {}
+
+
+def _align_with_slowest(members: Mapping[int, GroupPosition]) -> dict[int, GroupPosition]:
+    """Return the positions, with each rank that is one collective ahead of the slowest moved back to that collective.
+
+    Gloo aborts a rank that receives too many bytes in collective #98, but one that receives too few goes on to #99.
+    """
+    slowest = min(position.sequence for position in members.values())
+    aligned = dict(members)
+    for rank, position in members.items():
+        if position.previous is not None and position.previous.sequence == slowest:
+            aligned[rank] = position.previous
+    return aligned
 
 
 def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
