@@ -25,12 +25,13 @@ from zrun.state.snapshot.open_files import SnapshotFiles, read_range
 from zrun.watch.rank.consensus import Consensus
 
 REPLICATED: Final = ("ddp", "own", "deepspeed-zero0")
-"""The strategies under which the first node may hold nearly all of the state."""
+"""The strategies under which the first node may hold nearly all of the state. "own" means no known model wrapper."""
 _SENT_BYTES: Final = 128 << 20
 """What all ranks together may send to rank 0 for one checkpoint."""
 
 
 def refusal() -> CheckpointError:
+    """Return the error for a state that is too large to send to the first node."""
     return CheckpointError(
         "the nodes do not share the run directory, so zrun cannot write checkpoints of sharded state",
         "add --set checkpoint.dir=... with a directory that all nodes share, or an object store",
@@ -39,7 +40,10 @@ def refusal() -> CheckpointError:
 
 
 def connect(consensus: Consensus, directory: StoragePath) -> range | None:
-    """Return the first node's ranks if only they can reach `directory`, and route the others to it. Collective."""
+    """Give the other nodes access to `directory` if only the first node can reach it. Collective.
+
+    Return the first node's ranks in that case, and None if the directory is shared.
+    """
     node = this_node(consensus.world_size)
     unshared_dir = env.get(env.UNSHARED_RUN_DIR)
     # The ranks vote on whether the directory lies in a run directory that the nodes do not share.
@@ -52,10 +56,14 @@ def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     return range(rank_count)
 
 
-def collect(back: Consensus, folder: StoragePath) -> Callable[[], None]:
-    """Send rank 0 the other nodes' files of a checkpoint. Collective. Call the result on rank 0 to write them."""
+def collect(consensus: Consensus, folder: StoragePath) -> Callable[[], None]:
+    """Send rank 0 the other nodes' files of a checkpoint. Collective.
+
+    Return a function for rank 0 to call, which writes those files into `folder`.
+    """
     disk = get_storage(folder)
-    sent = back.gather_on_rank_zero(disk.unsent.pop(folder, None) if isinstance(disk, FirstNodeDisk) else None)
+    # Each rank on another node sends its one file as (name, base64 text). The first node's ranks send None.
+    sent = consensus.gather_on_rank_zero(disk.unsent.pop(folder, None) if isinstance(disk, FirstNodeDisk) else None)
 
     def write() -> None:
         for name, text in filter(None, sent):
@@ -68,7 +76,10 @@ def collect(back: Consensus, folder: StoragePath) -> Callable[[], None]:
 
 
 class FirstNodeDisk(LocalDisk):
-    """The first node's `directory`, for a rank on another node. It lists nothing: that is rank 0's job."""
+    """The first node's `directory`, for a rank on another node. It lists nothing: that is rank 0's job.
+
+    Reads go to that node's agent. A written file may have up to `limit` bytes, and waits in `unsent` for `collect`.
+    """
 
     def __init__(self, directory: Path, limit: int) -> None:
         self._directory = directory
@@ -83,7 +94,7 @@ class FirstNodeDisk(LocalDisk):
 
     @contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:  # noqa: ARG002
-        with _RemoteFolder({}) as remote:
+        with _RemoteFolder({}) as remote:  # it has no local files
             remote.folder = within(folder, self._directory)
             yield remote
 
@@ -97,9 +108,10 @@ class FirstNodeDisk(LocalDisk):
 
 
 class _RemoteFolder(SnapshotFiles):
-    """A checkpoint on the first node, which is read like a snapshot there. `@0` names that node."""
+    """A checkpoint on the first node. SnapshotFiles fetches a file named `FILE@0` from the agent of node 0."""
 
     folder = ""
+    """The checkpoint's folder, relative to the directory of checkpoints."""
 
     def open(self, name: str) -> OpenFile:
         return super().open(f"{self.folder}/{name}@0")

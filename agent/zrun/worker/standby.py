@@ -129,6 +129,7 @@ def _activate(descriptors: list[int], preload: Preload) -> None:
         os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *config["argv"]], config["env"])  # noqa: S606
 
     sys.argv[:] = [sys.argv[0], *config["argv"]]
+    # Just before the script starts, `hide` takes the preloaded modules out of sys.modules until it imports them.
     bootstrap.main(config["argv"], lambda rank: preload.hide(rank, start_over))
 
 

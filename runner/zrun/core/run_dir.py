@@ -58,7 +58,10 @@ class RunFolder:
 
     @property
     def unasked(self) -> Path:
-        """Exists if a launch has continued this run without being asked to. A rank lists changed settings in it."""
+        """Exists if a launch has resumed this run by itself, without `--resume`.
+
+        The file is empty at first. If a rank refuses that resume because settings have changed, it lists them here.
+        """
         return self.root / "continued-unasked"
 
     @property
@@ -67,7 +70,11 @@ class RunFolder:
         return self.root / "audit"
 
     def result_mark(self, file: str) -> Path:
-        """The marker that some rank has written `file`, which is then no setting. It contains the path of `file`."""
+        """The marker which says that a rank has written `file`. It contains the path of `file`.
+
+        A resume checks whether the user has edited the files that the script reads. It skips the marked ones, because
+        the job has changed those itself.
+        """
         return self.audit / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     def step_records(self, attempt: int) -> Path:
@@ -104,7 +111,10 @@ class RunFolder:
 
     @property
     def launch_messages(self) -> Path:
-        """The notifications of the launches below the job's command, one JSON line each, for this job to send."""
+        """The notifications that this job is to send for other jobs, one JSON line each.
+
+        If the job's command calls a launcher such as torchrun, that launch is a job too, but lacks the webhooks' URLs.
+        """
         return self.root / "launch-messages.jsonl"
 
     @property

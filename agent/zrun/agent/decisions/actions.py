@@ -61,7 +61,10 @@ class StartTorchrun:
 
 @dataclass(frozen=True, slots=True)
 class WriteControlBlocks:
-    """Write a request to every rank's control block. A rank waits up to `within_s` for its confirmation."""
+    """Write a proposed step for a stop or a save to every rank's control block.
+
+    A rank that reaches that step waits up to `within_s` for the proposal to be confirmed.
+    """
 
     ask: StopProposal
     within_s: float

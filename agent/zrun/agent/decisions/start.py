@@ -43,11 +43,13 @@ STORE_ERRORS: Final = (
 
 def begin(state: NodeState, plan: LaunchPlan) -> None:
     """Begin a new attempt: forget the last one's record, preemption signal and cleanup, and ensure a shim."""
-    state.seen = plan.attempt
+    state.seen = plan.attempt  # only a later attempt may begin from now on
     state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
     state.term_seen = False
     state.removed = []
-    state.save_taken = state.order.save if state.order else 0  # these requests were for earlier attempts
+    # Requests to save are numbered. Those so far were meant for earlier attempts, so they count as served.
+    state.save_taken = state.order.save if state.order else 0
+
     state.transition(Doing.SETUP if state.setup and not plan.skip_setup else Doing.STARTING)
     if not state.shim_ready and not state.shim_requested:
         state.shim_requested = True
@@ -101,6 +103,7 @@ def drive_start(state: NodeState) -> None:
     elif record.setup_until is not None and state.now >= record.setup_until:
         record.setup_until = None
         state.out.append(EndSetup(f"did not finish within {state.setup_s:g} s (watchdog.setup)"))
+
     if state.doing == Doing.STARTING and not record.killing:
         _drive_torchrun(state)
 
@@ -109,7 +112,7 @@ def _drive_torchrun(state: NodeState) -> None:
     """Launch the ranks, once memory is free, the store's port is known and checkpoint.dir has been checked."""
     record = state.record
     plan = plan_of(state)
-    if state.host_memory.freeing:
+    if state.host_memory.freeing:  # zrun is still releasing host memory of its own
         return
     if state.has_gpus and not record.gpus_ready and not record.launches:
         if not record.gpus_awaited:
@@ -164,6 +167,7 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
     plan = plan_of(state)
     lost_store = no_rank_started and plan.node_rank > 0 and _has_store_error(event.last_lines)
     if lost_store:
+        # A LAUNCH failure would count as a root cause, but this one only follows from a problem on node rank 0.
         kind = FailureKind.EXITED
         message = f"{message}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
 

@@ -1,7 +1,11 @@
-"""Remembers that no step has succeeded after zrun's own restore, so that the restart tries the framework's checkpoint.
+"""Lets a restart fall back on the framework's checkpoint if the training fails right after zrun's own restore.
 
-The state may be intact, so it is passed over only by the restart that follows at once. A fault does not count if it
-says nothing about the state: a kill, an error of the machine, or one that the training also had without a restore.
+Say that attempt 2 restores zrun's state of step 40, and raises before it has completed step 41. That state may be the
+cause, and restoring it again would fail again. So attempt 2 calls `record_restore` and `record_error`, and in attempt 3
+`find_failure` advises to skip the state. Only that one attempt skips it, because it may be intact after all.
+
+A fault does not count if it says nothing about the state: a kill, an error of the machine, or an error that the
+training has also had without a restore.
 """
 
 from collections.abc import Sequence
@@ -32,8 +36,13 @@ def record_restore(step: int) -> None:
 
 
 def record_error(step: int, error: Exception, *, follows_restore: bool) -> None:
-    """Call on a rank whose training has raised after `step`. `follows_restore`: that step is the restored one."""
+    """Call on a rank whose training has raised, with its last completed `step`.
+
+    `follows_restore` says that zrun has restored that step, so that no step has succeeded since.
+    """
     text = summarize(error)
+    # Errors of a device, the network or the storage are not recorded. Running out of GPU memory is, since a restore
+    # can cause that.
     if device_error_code(text) not in {None, ErrorCode.DEVICE_OOM} or NOT_THE_SCRIPTS_FAULT.search(text):
         return
     if not isinstance(error, OSError) and find_outage_of(error) is None:
@@ -49,6 +58,7 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
     fault = _fault_in(cause)
     if fault not in {FaultClass.CRASH, *_WITHOUT_EXCEPTION}:
         return None
+    # These errors did not directly follow a restore, so they are the script's own.
     script_errors = [entry for entry in entries if entry["event"] == _RAISED and not entry["follows_restore"]]
     if any(entry["step"] == step for entry in script_errors):
         return None  # the script has raised after this step without any restore too
@@ -65,27 +75,33 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
 
 
 def _began_with_restore(fault: str, step: int, previous_attempt: list[Entry]) -> bool:
-    """Whether that attempt restored `step` and took no step, while the one before it had not ended with `fault`."""
+    """Whether this hang or lack of memory first appeared right after the previous attempt had restored `step`."""
     if any(entry["event"] == "stepped" for entry in previous_attempt):
         return False
     restores = (entry for entry in previous_attempt if entry["event"] == _RESTORED and entry["step"] == step)
+    # A restore's `cause` says how the attempt before it had ended. The same fault there predates the restore.
     return any(_fault_in(restore["cause"]) != fault for restore in restores)
 
 
 def _fault_in(cause: str) -> str:
-    """Return the class of fault, such as `hang`, with which a restart's cause ends, or "" if there was no incident."""
+    """Return the class of fault in a restart's cause: `hang` for `incident 3: hang`, or "" without an incident."""
     return cause.partition(": ")[2] if cause.startswith("incident") else ""
 
 
 def _record(event: str, **fields: Any) -> None:
-    """Wait for the write only while the storage answers, because an error may not be reported yet."""
+    """Append an event to the ledger.
+
+    A thread does the write, and `post` waits for it only briefly. Otherwise stalled storage would keep a failing rank
+    from reporting its error.
+    """
     tracker = hooks.current()
     if tracker is None:
         return
 
     def write() -> None:
-        with tracker.paused():
+        with tracker.paused():  # so that this write does not count as one of the script's
             tracker.ledger.append(event, **fields)
 
-    with suppress(RuntimeError), closing(StorageThread()) as storage:  # the error may be that no thread can start
+    # RuntimeError means that no thread can be started, which may be the very reason why the training has failed.
+    with suppress(RuntimeError), closing(StorageThread()) as storage:
         storage.post(write)

@@ -49,5 +49,5 @@ class SaveRequests:
             self._adapter.save(step, force=False)
 
     def saved_otherwise(self) -> None:
-        """Restart the wait for a timed save, after a save of the program's that would not serve a stop."""
+        """Restart the wait for a timed save, after a save that is not enough for a stop, such as a temporary one."""
         self._saver.timer.saved()

@@ -77,7 +77,7 @@ class FoundRisk(NamedTuple):
     def report(self, rank: RankContext) -> None:
         """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
         hint = self.hint or hint_for(self.risk)
-        # zrun sees such a loop only through its optimizers, and cannot save it. The hint then suggests a Session.
+        # In a plain loop, zrun sees only the optimizers' steps, and cannot save. The hint then suggests a Session.
         is_plain_loop = training_of(rank).source is StepSource.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
         if self.risk in _OF_OWN_RESUME and is_plain_loop:
             hint = f"{hint.rstrip('.')}. {SESSION_ADVICE}"

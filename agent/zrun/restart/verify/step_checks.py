@@ -1,7 +1,10 @@
 """Records the steps that follow a save, and compares them when a restart repeats them.
 
 After a save at step 100, values such as the loss are measured in steps 101 to 103. An attempt that resumes from that
-save measures them again. A DataLoader's samples are always on record, and the learning rates from the first save on.
+save measures them again.
+
+Two things can be compared in other steps too. A DataLoader's samples are recorded elsewhere, for every step. Rank 0's
+learning rates are recorded here, for every step after the first save.
 """
 
 from collections.abc import Callable
@@ -34,16 +37,16 @@ class StepChecks:
 
     def __init__(self, rank: RankContext, weights: Weights) -> None:
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Inside it, file operations do not count as the script's."""
+        """Returns a context in which zrun's own file operations are not mistaken for the script's."""
         self.repeats: RepeatedSteps | None = None
         """Compares the steps after the resume."""
         self.rates: LearningRates | None = None
         self._saved_step = -1
         """The step of the newest save or resume. The next update still sees its state."""
         self.to_record: dict[int, bool] = {}
-        """The coming steps that get a record, and whether they follow a checkpoint."""
+        """The coming steps that get a record, each with whether the save before it was a checkpoint."""
         self.is_recording = False
-        """Some measurements may not have reached the host yet."""
+        """Some measurements may still be on their way from the GPU, so that a later step must flush the recorder."""
 
         self._rank = rank
         self._weights = weights
@@ -83,11 +86,14 @@ class StepChecks:
             self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
             return
 
+        # The rest is for a plain loop. Its loss is compared too, within a tolerance that is narrower on a CPU.
         on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
-        # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU.
+        # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU. Nothing was
+        # rounded if each loaded weight has one of the digests from the time of the save.
         is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())
-        # If the weights changed after the save, compare no measured values: a forward pass may have made that change,
-        # and on another batch than now.
+
+        # `reference.changed` has the weights that changed between the save and the next update, as a forward pass can
+        # cause. It may have run on another batch than now, so the measured values need not repeat, and are left out.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
         tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
         self.repeats = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
@@ -98,6 +104,7 @@ class StepChecks:
             self.rates.stop_comparing()
 
     def _follow_rates(self, resumed_from: SaveId | None = None) -> None:
+        """On rank 0, record the learning rates from now on. After a resume, also compare them with the earlier ones."""
         if self._rank.rank != 0:
             return
         if self.rates is None:
@@ -109,12 +116,15 @@ class StepChecks:
 
     def before_update(self, optimizer: Any) -> None:
         """Record and compare the step that `optimizer` is about to complete."""
+        # With several optimizers, as in a GAN, the first update counts the step. The later ones belong to that step,
+        # whose number is then `training.step` already.
         completes_step = self._steps.may_complete_step(optimizer)
         if self.rates is not None:
             step = self._training.step + 1 if completes_step else self._training.step
             results = self.rates.add(step, live_objects.real_optimizer(optimizer), at_once=step in self.to_record)
             report_all(self._rank, results)
 
+        # Nothing is measured during the capture of a CUDA graph, which a wait for the device would break.
         if completes_step and (self.to_record or self.is_recording or self.repeats) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
             if self.repeats is not None and self.repeats.is_due(measured.step):
@@ -122,7 +132,10 @@ class StepChecks:
                     report_all(self._rank, self.repeats.compare_until(measured))
 
     def _measure(self, step: int, optimizer: Any) -> StepRecord:
-        """Record the step if it follows a save. Return its values if they are to be compared, which waits for them."""
+        """Measure and record the step, if it follows a save or repeats a recorded step.
+
+        Only a repeated step waits for its values to arrive from the device. Otherwise the result may be empty.
+        """
         measured = StepRecord(step)
         is_compared = self.repeats is not None and step in self.repeats.records
         if step in self.to_record or is_compared:
@@ -136,9 +149,17 @@ class StepChecks:
         return measured
 
     def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
+        """Measure the values that can be compared in this kind of loop.
+
+        loop            in each measured step                     also in the first step after the save
+        a framework's   torch's generators                        weights, optimizer moments, loss scale
+        plain           all global generators, loss               loss scale
+        captured        as plain, and learning rates, weights     nothing more
+        """
         from zrun.restart.verify import loop_measures  # it imports torch
 
-        # If the hook `is_late`, the update may have happened already.
+        # Before the first update after a save, the state is still the saved one. But under torch.compile, this hook may
+        # run only after the update (`is_late`).
         sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
         if self._training.source is StepSource.FRAMEWORK:
             parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}

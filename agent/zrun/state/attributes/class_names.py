@@ -16,42 +16,45 @@ FRAMEWORKS: Final = frozenset(
     | {"lightning", "lightning_fabric", "pytorch_lightning"}
 )
 _PROCESS_BOUND: Final = {"trl": ("_last_loaded_step", "_weave_initialized")}
-"""By package, the attributes that describe the process. TRL's say what it has sent to vLLM and to Weave."""
+"""By package, the attributes that hold only for this process. TRL's say what it has sent to vLLM and to Weave."""
 _PART_OF_WEIGHT: Final = {"bitsandbytes": ("quant_state",)}
-"""By package, the attributes that are saved with a weight. A 4-bit weight's scales have up to an eighth of its size."""
+"""By package, the attributes that are saved with their weight already, such as the scales of a 4-bit weight."""
 _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 
 
 class ClassNames:
     """The attribute names that the methods of one class mention, by who mentions them.
 
-    `load_hooks` names the methods in which an instance restores itself from the framework's checkpoint. `by_member` is
-    `names_by_member`, with a cache.
+    `load_hooks` names the methods in which an instance restores itself from the framework's checkpoint, such as
+    Lightning's `on_load_checkpoint`. `by_member(cls)` gives the names that each method of a class mentions, as in
+    `{"training_step": {"count", "log"}}`. It is `names_by_member` with a cache.
     """
 
     def __init__(
         self, kind: type, load_hooks: Collection[str], by_member: Callable[[type], dict[str, set[str]]]
     ) -> None:
-        methods: dict[str, set[str]] = {}
-        framework: set[str] = set()
+        script_methods: dict[str, set[str]] = {}
+        framework_names: set[str] = set()
         self.packages = set(map(package_of, kind.__mro__)) - FRAMEWORKS
+        """The packages of the class and of its bases that count as the script's."""
         for base in kind.__mro__:
             if package_of(base) in self.packages:
                 for name, names in by_member(base).items():
-                    methods.setdefault(name, set()).update(names)
+                    script_methods.setdefault(name, set()).update(names)
             else:
-                framework.update(*by_member(base).values())
+                framework_names.update(*by_member(base).values())
 
-        self.script = set[str]().union(*methods.values())
+        self.script = set[str]().union(*script_methods.values())
         """The names that the script's methods mention."""
-        self.framework = framework - self.script
+        self.framework = framework_names - self.script
         """The names that only a framework's methods mention."""
-        self.inherited = framework
+        self.inherited = framework_names
         """All names that a framework's methods mention, whether or not the script's do too."""
 
-        in_load_hooks = _reachable(load_hooks, methods)
-        may_set_any = bool(in_load_hooks & (REFLECTION - {"getattr"}))  # as with setattr()
-        self.loaded = (self.script if may_set_any else in_load_hooks) - framework
+        in_load_hooks = _reachable(load_hooks, script_methods)
+        # With setattr(), vars() or __dict__, a hook can also set attributes that it does not mention.
+        may_set_any = bool(in_load_hooks & (REFLECTION - {"getattr"}))
+        self.loaded = (self.script if may_set_any else in_load_hooks) - framework_names
         """The names that the script's load hooks may set."""
 
         usage = Usage(kind)
@@ -59,7 +62,7 @@ class ClassNames:
         internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
         with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
         self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
-        """The names that are never state."""
+        """The names that are never saved. `usage.outputs` are those that forward() assigns and no method reads."""
 
         members = (member for base in reversed(usage.user_classes) for member in vars(base).items())
         self.shared = {
@@ -84,14 +87,15 @@ def package_of(definition: Any) -> str:
 def names_by_member(base: type) -> dict[str, set[str]]:
     """Return the names that each member of one class uses, without those of its bases.
 
-    A function counts only if it is defined on the same side as its class. So a framework's method does not become the
-    script's by being wrapped, and a script's patch of a framework's class hides no attribute.
+    One member may consist of several functions, such as a wrapper and what it wraps. In a framework's class, only a
+    framework's functions count, and in the script's class only the script's. Otherwise a script that wraps a method of
+    Trainer would get Trainer's names as its own, and one that patches Trainer would lose its own names to Trainer.
     """
-    is_frameworks = package_of(base) in FRAMEWORKS
+    is_framework_class = package_of(base) in FRAMEWORKS
     names: dict[str, set[str]] = {}
     for name, member in vars(base).items():
         names[name] = set()
         for function in functions_of(member):
-            if is_frameworks == (module_of(function).partition(".")[0] in FRAMEWORKS):
+            if is_framework_class == (module_of(function).partition(".")[0] in FRAMEWORKS):
                 names[name] |= names_in(function)
     return names

@@ -33,9 +33,10 @@ class DdpState:
         return [text for text in reasons if text]
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
-        arrived = self._bucket_order.state()
-        if arrived is not None:
-            values[f"arrival/{self.name}"] = arrived
+        # DDP lays out its buckets in the order in which the gradients have arrived in a backward pass.
+        arrival_order = self._bucket_order.state()
+        if arrival_order is not None:
+            values[f"arrival/{self.name}"] = arrival_order
         for index, state in enumerate(comm_hooks.list_states(self._ddp)):
             flatten_into(f"hook/{self.name}/{index}", comm_hooks.get_state(state), shards, values)
 

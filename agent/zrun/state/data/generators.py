@@ -21,20 +21,21 @@ class _GeneratorSearch(Walker):
 
     Seeds and saved states go by a generator's position among those found, so the order must never change.
 
-    The base class walks breadth first through the `items` of containers and the `members` of objects, and yields a
-    `Found` for each reference. Its `paths` has the values that it has met, and `cut` those examined only in part.
+    The base class walks breadth first through the `items` of containers and the `members` of objects. For each value
+    it yields a `Found`, with the path that has led to it. `paths` maps the id() of each value met so far to its path.
     """
 
     max_entered = 2000
-    """A dataset may hold millions of objects, and generators are rarely deeply nested."""
+    """The limit on the objects to look into. A dataset may hold millions, and generators are rarely deeply nested."""
     max_items = 50
-    """The items of a list or dict are usually alike."""
+    """The limit on the items to examine in one list or dict, because they are usually alike."""
 
-    def generators(self, holders: Iterable[Any]) -> list[Found]:
-        """Return the generators in `holders`, except those that an earlier call has returned."""
+    def generators(self, roots: Iterable[Any]) -> list[Found]:
+        """Return the generators that are reachable from `roots`, except those that an earlier call has returned."""
         generators = []
-        # Each root needs a unique path. The number of values met so far tells the calls apart.
-        for entry in self.walk((f"{len(self.paths)}/{index}", holder) for index, holder in enumerate(holders)):
+        # The walk takes (path, value) pairs, and needs unique paths. The index alone would repeat in a second call, so
+        # it is prefixed with the number of values met so far.
+        for entry in self.walk((f"{len(self.paths)}/{index}", root) for index, root in enumerate(roots)):
             if is_generator(entry.value) and id(entry.value) not in self.paths:
                 self.pass_over(entry.value)  # marks the generator as met
                 generators.append(entry)
@@ -54,23 +55,25 @@ def _is_collection(value: Any) -> bool:
     return is_mapping or isinstance(value, (list, tuple))
 
 
-def find_seeders(*holders: Any) -> list[Seeder]:
-    """Return a seeding function for each generator reachable from `holders`, in a deterministic order."""
-    return [_seeder(generator) for generator in find_generators(*holders)]
+def find_seeders(*roots: Any) -> list[Seeder]:
+    """Return a seeding function for each generator reachable from `roots`, in a deterministic order."""
+    return [_seeder(generator) for generator in find_generators(*roots)]
 
 
-def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
-    """Return the generators that are reachable from `holders` without passing through `excluded`."""
+def find_generators(*roots: Any, excluded: Any = None) -> list[Any]:
+    """Return the generators that are reachable from `roots` without passing through `excluded`."""
     search = _GeneratorSearch()
     search.pass_over(excluded)
-    generators = search.generators(holders)
+    generators = search.generators(roots)
 
-    # If the first items of a long list have generators, as the parts of a ConcatDataset may, so do the others.
+    # Of a ConcatDataset with 200 parts, the search has seen only 50. If these have generators, the others probably do
+    # too. So look at the containers on the way to each generator (its `holders`), pick those that the search has `cut`
+    # short, and search their items again with the higher limit.
     long_containers = {
         holder.path: holder.value for entry in generators for holder in entry.holders() if holder.path in search.cut
     }
-    rest = [item for container in long_containers.values() for _, item in items_of(container, search.max_entered)]
-    return [entry.value for entry in generators + search.generators(rest)]
+    more_roots = [item for container in long_containers.values() for _, item in items_of(container, search.max_entered)]
+    return [entry.value for entry in generators + search.generators(more_roots)]
 
 
 def _seeder(generator: Any) -> Seeder:
@@ -78,11 +81,11 @@ def _seeder(generator: Any) -> Seeder:
         return generator.seed
     if isinstance(generator, torch.Generator):
         return generator.manual_seed
-    bits = getattr(generator, "bit_generator", None)
-    if bits is None:  # NumPy's old RandomState, which takes seeds of 32 bits
+    bit_generator = getattr(generator, "bit_generator", None)
+    if bit_generator is None:  # NumPy's old RandomState, which takes seeds of 32 bits
         return lambda value: generator.seed(value & 0xFFFFFFFF)
     # A NumPy Generator has no seed(), so it gets the state of a new bit generator with that seed.
-    return lambda value: setattr(bits, "state", type(bits)(value).state)
+    return lambda value: setattr(bit_generator, "state", type(bit_generator)(value).state)
 
 
 def get_state(generator: Any) -> Any:
@@ -91,8 +94,8 @@ def get_state(generator: Any) -> Any:
         return generator.get_state()
     if isinstance(generator, random.Random):
         return generator.getstate()
-    bits = getattr(generator, "bit_generator", None)
-    return _without_arrays(generator.get_state(legacy=False) if bits is None else bits.state)
+    bit_generator = getattr(generator, "bit_generator", None)
+    return _without_arrays(generator.get_state(legacy=False) if bit_generator is None else bit_generator.state)
 
 
 def _without_arrays(state: Any) -> Any:

@@ -16,26 +16,26 @@ _STREAM: Final = (
 def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["samples", "shards", "sampler", "stream"]:
     """Return the value for DataFacts.kind. Raises UsageError if the data position cannot be restored exactly."""
     _refuse_split(dataset)
-    indexed = _has_own(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
-    by_index = indexed and hasattr(dataset, "__len__")
+    has_getitem = _has_own(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
+    is_map_style = has_getitem and hasattr(dataset, "__len__")
 
     if sampler is not None:
         if shuffle:
             raise UsageError(
                 "shuffle and sampler are mutually exclusive", "remove shuffle: the sampler defines the order"
             )
-        if not by_index:
+        if not is_map_style:
             raise UsageError("a sampler needs a dataset with __len__ and __getitem__", _STREAM)
         validate_sampler(sampler)
         return "sampler"
 
-    if by_index:
+    if is_map_style:
         return "samples"
     if is_sharded(dataset):
         return "shards"
 
     if not callable(getattr(dataset, "stream", None)):
-        reason = "has no __len__" if indexed else "can only be read from its beginning"
+        reason = "has no __len__" if has_getitem else "can only be read from its beginning"
         raise UsageError(
             f"{type(dataset).__qualname__} {reason}, so its position cannot be restored after a restart", _STREAM
         )

@@ -32,24 +32,29 @@ _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/", "extra:trainer-data"
 
 
 class Incomplete(NamedTuple):
-    """A checkpoint or snapshot that omits frozen tensors. `name` and `sources` are for messages."""
+    """A checkpoint or snapshot that has only the checksums of frozen weights, such as the base model under LoRA."""
 
     name: str
+    """Its name in messages: a checkpoint's path, or a phrase such as `the snapshot of step 40`."""
     manifest: Manifest
     sources: str
+    """A clause for messages, which says where zrun has looked for the omitted weights."""
 
 
 def check_frozen(
     consensus: Consensus, allowed: Collection[str], warn: Callable[[str], None], saved: Incomplete, lacking: list[str]
 ) -> None:
-    """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
+    """Raise FrozenMissingError on every rank if any rank lacks frozen weights that the save omits. Collective.
 
-    A save may hold only the checksums of frozen weights. `lacking` names those that this rank could find nowhere.
+    `lacking` names the weights for which this rank has found no tensor with the saved checksum. If the user has
+    `allowed` that with `--allow-changed frozen`, there is only a warning.
 
-    An older state would be no better, and training on from it would make this one invalid.
+    zrun does not fall back to an older save here. That would need the same frozen weights, and training on from it
+    would invalidate this newer save.
     """
-    seen = consensus.distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
-    names = next((names for names, _ in seen if names), None)
+    # Each rank contributes a text with its first few names, or "". All ranks then report the first nonempty text.
+    texts = consensus.distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
+    names = next((text for text, _rank in texts if text), None)
     if names is None:
         return
 
@@ -73,8 +78,8 @@ def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Call
     """Call once all ranks have loaded. Warns if a new world size replaces per-rank values by rank 0's."""
     for warning in train_state.resume(source):
         warn(warning)
-    if not source.same_world and (own := _per_rank_names(source.manifest)):
-        listed = format_list(own, 8)
+    if not source.same_world and (per_rank_names := _per_rank_names(source.manifest)):
+        listed = format_list(per_rank_names, 8)
         warn(f"saved by {source.manifest.world_size} ranks with different values; rank 0's are used: {listed}")
     return read_progress(source.manifest, source)
 
@@ -94,13 +99,16 @@ def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
 
 def _per_rank_names(manifest: Manifest) -> list[str]:
     """Return the names of the values and tensors that differed between ranks."""
-    values = {key for rank in manifest.values.get(RANKS, {}).values() for key in rank}
-    tensors = {whole for name in manifest.tensors if (whole := without_rank(name)) != name}
+    values = {key for rank_values in manifest.values.get(RANKS, {}).values() for key in rank_values}
+    # A tensor that differed is stored once for each rank, with the rank in its name.
+    tensors = {plain_name for name in manifest.tensors if (plain_name := without_rank(name)) != name}
 
     unreported = [*_UNREPORTED_PREFIXES]
-    if "training" in manifest.fingerprint:  # a framework's position has each rank's own clock
+    # A framework's save has a training id. Its progress always differs, because it includes each rank's own clock.
+    if "training" in manifest.fingerprint:
         unreported.append("progress")
-    if "dataloader" in manifest.cursor:  # its feeder reports what the data loses
+    # For a Session with a DataLoader, the code that restores the loader reports by itself what is lost.
+    if "dataloader" in manifest.cursor:
         unreported.append("data/sampler")
     return sorted({_name_for_user(key) for key in values | tensors if not key.startswith(tuple(unreported))})
 

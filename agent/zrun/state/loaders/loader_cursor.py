@@ -37,7 +37,10 @@ from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import current_rank
 
 _LOOK_BACK: Final = 5
-"""A resume continues at most this many of the framework's batches before the last one that was read ahead."""
+"""How many of the framework's batches a Track must be able to go back from its newest read.
+
+A seek aims at an earlier position than that read, because frameworks read ahead, and a resume rereads the last batches.
+"""
 
 
 class LoaderCursor:
@@ -49,7 +52,8 @@ class LoaderCursor:
         training    follow, `read` for each batch, state_dict at a save, end_pass
         a resume    restore_counters, seek, then undo and rewind if the ranks do not keep the seek, follow
 
-    For example, a save after batch 1000 has `batches` = 1000, `unread` = 997, and a mark at position 900:
+    For example, a save after batch 1000 has a mark at position 900. Of these 1000 `batches`, the first 997 are
+    `unread`, which means that the caller does not read them again in a resume:
 
     1. `seek` loads the mark, reads up to 997, and compares the digests.
     2. If the ranks keep the seek, `follow` returns that open pass. The caller reads and drops three more batches.
@@ -75,6 +79,7 @@ class LoaderCursor:
         self._reads_per_batch = 1 if reads is None else reads
         """Batches of `base` for each batch of the framework."""
         self._rank_reads = self._reads_per_batch > 0
+        """False on the ranks that get their batches from a dispatcher on rank 0."""
         self._is_dispatched = dispatch.is_dispatcher(loader)
         self._source = choose_source(base)
         if reads is None and not self._source.obstacle:
@@ -82,6 +87,7 @@ class LoaderCursor:
             self._source = Source(base, f"the loader is wrapped in {type(loader).__name__}")
 
         self._initial_counters = self._counters()
+        """The loader's initial integer attributes, and those that had changed when this pass began."""
         self._counters_at_start: dict[str, int] = {}
         self._padding = dispatch.Padding()
         """The first samples of the pass, with which a dispatcher fills up the last batch."""
@@ -103,12 +109,15 @@ class LoaderCursor:
         return _Batches(self, track, self._source.begin(iterate))
 
     def _begin_track(self, mark: Mark | None) -> Track:
+        """Begin the record of a pass that starts at `mark`, or at the first batch if that is None."""
         self.track = Track(max(self._workers, 1), _LOOK_BACK * self._reads_per_batch)
         self.track.obstacle = self._source.obstacle
         if mark is not None:
             self.track.position = mark.position
             self.track.read_s = mark.read_s
 
+        # A dispatcher fills up a short last batch with the first samples of the pass, which a seek would skip.
+        # So a pass that starts at position 0 collects one sample for each rank. `Padding(0)` collects none.
         ranks = current_rank().world_size
         is_padded = self._is_dispatched and ranks > 1 and not (self.base.drop_last or self.track.obstacle)
         self._padding = dispatch.Padding(ranks if is_padded and not self.track.position else 0)
@@ -122,6 +131,7 @@ class LoaderCursor:
         with self._guard:
             self._source.before_read(track, batches)
 
+        # Another hook may compute the batch's digest during the read, and leave it in `last_digest` for reuse.
         last_digest.clear()
         began_at = time.monotonic()
         try:
@@ -136,6 +146,7 @@ class LoaderCursor:
             track.read_s = self._timer.add_read(began_at)
             digest = None if track.obstacle else _digest_of(batch, batches)
             self._source.after_read(track, batches, digest)
+            # The samples for the padding come from the reads that make up the framework's first batch.
             if self._padding.missing_rows and track.position < self._reads_per_batch:
                 self._padding.add(batch)
             track.count(digest)
@@ -189,7 +200,8 @@ class LoaderCursor:
             with self._guard:
                 self._source.take_origin(track)
         state = track.state_dict(unread * self._reads_per_batch)
-        # If this pass has yielded fewer batches than were trained on, it cannot be the epoch's first.
+        # If this pass has yielded fewer batches than were trained on, the loader has started over within the epoch, as
+        # one that is cycled does. The positions of its marks then do not count from the epoch's start.
         has_begun_again = self._rank_reads and track.position <= (batches - 1) * self._reads_per_batch
         if has_begun_again and state["mark"] is not None:
             state |= {"mark": None, "obstacle": "a loader has begun again within the epoch"}
@@ -209,11 +221,14 @@ class LoaderCursor:
 
     def restores_workers(self, saved: Mapping[str, Any]) -> bool:
         """Return whether a seek gives each persistent worker the state that it takes into later epochs."""
-        has_all = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self._workers
-        return has_all and not self._source.has_own_state
+        has_part_for_each_worker = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self._workers
+        return has_part_for_each_worker and not self._source.has_own_state
 
     def seek(self, saved: Mapping[str, Any], unread: int, reading: Reading) -> SeekOutcome:
-        """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used."""
+        """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used.
+
+        `saved` comes from `state_dict`. `reading(position)` is the caller's context manager around each read.
+        """
         if not self._source.obstacle:
             dispatch.set_epoch(self._loader)
         if not self._rank_reads:
@@ -239,7 +254,10 @@ class LoaderCursor:
         return outcome._replace(read_s=saved["read_s"])
 
     def rewind(self, saved: Mapping[str, Any], reading: Reading, reset: Callable[[], None]) -> None:
-        """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch."""
+        """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch.
+
+        After a trial read, `reset` returns the random generators and the datasets' attributes to the epoch's start.
+        """
         if not self._rank_reads or not saved.get("origin"):
             return
         if saved["layout"] != self._layout() or self._source.obstacle:
@@ -299,7 +317,8 @@ class LoaderCursor:
         """Make torch's iterator count on from the mark, because a batch's id and seed follow from its count."""
         is_first = self.track is not None and self.track.position == mark.position
         is_of_loader = batches._dataset is getattr(self.base, "dataset", None)  # noqa: SLF001
-        # StatefulDataLoader restores the count, but doubles it if it has to read up to the position.
+        # A new iterator counts from 0. StatefulDataLoader's restores its count, but doubles it if it has to read up to
+        # the position. Both cases are corrected before the first read.
         if is_first and is_of_loader and batches._num_yielded in (0, 2 * mark.position):  # noqa: SLF001
             batches._num_yielded = mark.position  # noqa: SLF001
         return original(batches)

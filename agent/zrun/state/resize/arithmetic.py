@@ -1,22 +1,18 @@
 """Computes where a training continues after a change of its ranks, batch size or accumulation. Pure.
 
 A loader deals one order of the epoch's samples out to the ranks, so the trained samples are the front of that order.
-The training continues at the step of the new size that begins there. Usually no step does:
+Say that 10 steps of 32 samples have trained 320, and the new global batch is 48. No step of the new size begins at
+sample 320, so the training continues in one of two ways:
 
-- It takes the next step if the epoch's padding has room for the samples in between. Padding repeats the front of the
-  order, so the order is rotated by an `offset`, which puts untrained samples there.
-- Otherwise it takes the previous step, which repeats a few samples.
+- As after 6 steps, at sample 288. This repeats 32 samples.
+- As after 7 steps, at sample 336. The order is rotated by an `offset` of 16: its last 16 samples move to the front, so
+  that the first untrained sample moves from 320 to 336. The 16 are not lost if the epoch has that much *padding*, with
+  which a loader fills up its end by repeating the front of the order. This way is taken if the padding allows it.
 
 Either way, the repeats and the padding together are less than one global batch.
 
 Steps keep their numbers, because saves are named and ordered by them. But the script plans its steps as if it had
-always had the new size. The `shift` is the real step minus the step in that plan.
-
-For example, 10 steps of 32 samples have trained 320, and the new global batch is 48:
-
-    padding      continues as after     offset   repeats   shift
-    16 or more   7 steps, 336 samples   16       none      3
-    less         6 steps, 288 samples   0        32        4
+always had the new size. The `shift` is the real step minus the step in that plan: here 10 - 6 = 4, or 10 - 7 = 3.
 """
 
 import math
@@ -68,7 +64,9 @@ class SamplePosition:
     batches: int = 0
     """How many batches of this epoch each rank has trained on."""
     offset: int = 0
+    """By how many samples this epoch's order is rotated."""
     shift: int = 0
+    """How far `step` is ahead of the step in the script's plan."""
 
     @property
     def planned_step(self) -> int:
@@ -98,13 +96,15 @@ def carry_over(saved: SamplePosition, batching: Batching, limit: int | None) -> 
     if not batching.has_size_of(saved.batching):
         batches, offset = _find_batch(saved, batching)
         position = replace(position, batches=batches, offset=offset)
-        # The script's end is set by epochs or by samples, so it plans its steps for the new size.
+        # If the training ends after a number of epochs or of samples, the script plans its steps for the new size.
         if limit is None or limit_follows_size(saved, batching, limit):
             return replace(position, shift=saved.step - _find_planned_step(saved, position))
-    elif batching != saved.batching:  # other data
+    elif batching != saved.batching:
+        # The size is the same, but the data has changed, so the old order's rotation does not apply.
         position = replace(position, offset=0)
 
-    if limit not in (None, saved.limit):  # the user has chosen a new last step
+    # A new last step that the user has chosen is meant as a real step. Otherwise the saved shift stays.
+    if limit not in (None, saved.limit):
         return replace(position, shift=0)
     return position
 
@@ -124,6 +124,7 @@ def _find_batch(saved: SamplePosition, new: Batching) -> tuple[int, int]:
         batches = saved.batches * new.length // old.length
         return batches - batches % new.accumulation, 0
 
+    # With 320 samples and a global batch of 48, `steps` is 6, `repeated` is 32, and `offset` is 16.
     steps, repeated = divmod(saved.samples, new.global_batch)
     if new.length is not None:
         # At least one step of the epoch must remain.
@@ -131,17 +132,22 @@ def _find_batch(saved: SamplePosition, new: Batching) -> tuple[int, int]:
         offset = new.global_batch - repeated
         if offset <= new.padding and steps < most_steps:
             return (steps + 1) * new.accumulation, offset
-        steps = min(steps, most_steps)  # the loader may now drop all that is left
+        # With drop_last, the epoch may have no step of the new size after the trained samples. Repeat its last one.
+        steps = min(steps, most_steps)
     return steps * new.accumulation, 0
 
 
 def limit_follows_size(saved: SamplePosition, new: Batching, limit: int) -> bool:
-    """Return whether the new limit stands for as many samples as the old one, apart from rounding in each epoch."""
+    """Return whether the new limit stands for as many samples as the old one, apart from rounding in each epoch.
+
+    That is so if the script computes `max_steps` from its global batch: 300 steps of 32 become 200 steps of 48.
+    """
     if saved.limit is None or saved.limit == limit:
         return False
 
     old = saved.batching
     old_samples = saved.limit * old.global_batch
+    # Count the epochs up to the old limit. If their length is unknown, count those that have begun.
     epochs = saved.epoch + 1
     if old.length and new.length:
         epochs = math.ceil(saved.limit / old.steps_for(old.length))
@@ -156,14 +162,20 @@ def limit_follows_size(saved: SamplePosition, new: Batching, limit: int) -> bool
 
 
 def _find_planned_step(saved: SamplePosition, position: SamplePosition) -> int:
+    """Return the step that a training which had always had the new size would have reached at `position`."""
     if position.step_in_data is not None and saved.step_in_data == saved.planned_step:
         return position.step_in_data
-    # The data has no length, or the script has left an epoch early.
+    # The step does not follow from the place in the data: that has no length, or the script has left an epoch early.
+    # So scale it by the ratio of the global batches.
     return saved.planned_step * saved.batching.global_batch // position.batching.global_batch
 
 
 def count_uncertain(saved: SamplePosition, position: SamplePosition) -> int:
-    """Return how many samples the epoch may repeat, and how many it may omit, because its order has changed."""
+    """Return the most samples that the epoch may train twice because its order has changed. It may omit as many.
+
+    The rest of the new order may hold any of the trained samples. After 300 of 1,000 samples, all 300 may come again.
+    After 800, only 200 can, because no more are left to train.
+    """
     new = position.batching
     if saved.ends_epoch or has_same_order(saved.batching, new):
         return 0

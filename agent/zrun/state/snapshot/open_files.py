@@ -39,14 +39,21 @@ class SnapshotFiles(ExitStack):
 
 
 def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
-    """The header of a slot that was listed with `seal`. Raises CheckpointError or OSError."""
-    end = max(0, file.bytes - SEAL.size)
-    _, start, _, digest = SEAL.unpack(read_range(file, end, end + SEAL.size).ljust(SEAL.size))
-    text = read_range(file, start, end) if digest.hex() == seal and start <= end else b""
+    """Read and verify the header of a *slot*, the file that holds one snapshot. Raises CheckpointError or OSError.
+
+    A slot consists of the tensors' bytes, the header as JSON, and a trailer of fixed size (SEAL) with the header's
+    offset and SHA-256. `seal` is that digest from when the node listed its slots. The slot may have been reused since.
+    """
+    header_end = max(0, file.bytes - SEAL.size)
+    # The padding lets even a truncated file be unpacked. Its digest then does not match.
+    _, header_start, _, digest = SEAL.unpack(read_range(file, header_end, header_end + SEAL.size).ljust(SEAL.size))
+    # The offset in any other trailer cannot be trusted, so nothing is read, and `_verified` raises.
+    text = read_range(file, header_start, header_end) if digest.hex() == seal and header_start <= header_end else b""
     return cast("SlotHeader", json.loads(_verified(text, name, seal)))
 
 
 def read_range(file: OpenFile, start: int, end: int) -> bytes:
+    """Return the bytes from `start` up to `end`, or fewer if the file ends before that."""
     data = bytearray(end - start)
     filled = 0
     while filled < len(data) and (

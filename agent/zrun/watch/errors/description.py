@@ -31,7 +31,8 @@ def describe_chain(errors: list[BaseException], exit_code: int) -> dict[str, Any
         message = message_of(root)
     if isinstance(root, SystemExit) and isinstance(root.code, int):
         message = ""
-    if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:  # the verdict has their hint
+    # For a checkpoint that cannot be restored, the job's verdict gives the hint instead.
+    if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:
         message = f"{message} ({root.hint})"
 
     return {

@@ -1,7 +1,10 @@
 """Remembers the servers whose latest answer to fsspec was a failure.
 
-fsspec's `exists`, `isfile` and `glob` turn such a failure into "no such file" and drop the exception. What the script
-then raises has no cause that shows the outage. fsspec makes its requests with aiohttp, on a thread of its own.
+If a server is down, fsspec's `exists`, `isfile` and `glob` drop the exception and answer that there is no such file.
+The script then raises something like FileNotFoundError, which looks like a bug. To recognize the outage behind it, the
+error report asks `has_just_failed`.
+
+fsspec makes its requests with aiohttp, so the hooks here observe aiohttp's responses and its connection errors.
 """
 
 import threading
@@ -37,16 +40,20 @@ def _note_response(response: Any, /, *_: Any, **__: Any) -> None:
         _failed_at.pop(server, None)
 
 
-def _note_unreachable(_error: BaseException, key: Any = None, /, *_: Any, **__: Any) -> None:
-    if key is not None:
-        _note_failure((key.host, key.port))
+def _note_unreachable(_error: BaseException, connection_key: Any = None, /, *_: Any, **__: Any) -> None:
+    """Observe the creation of aiohttp's ClientConnectorError, whose first argument names the server."""
+    if connection_key is not None:
+        _note_failure((connection_key.host, connection_key.port))
 
 
 def _note_failure(server: tuple[str, int]) -> None:
-    if threading.current_thread().name != _FSSPEC_THREAD:  # the script may well do without another server
+    # fsspec makes all its requests on one thread. Other requests may go to servers that the script can do without.
+    if threading.current_thread().name != _FSSPEC_THREAD:
         return
+
+    # Drop the entries once all have expired, so that they do not pile up in a script that reads from many servers.
     if not has_just_failed():
-        _failed_at.clear()  # a crawler meets many dead servers
+        _failed_at.clear()
     _failed_at[server] = time.monotonic()
 
 

@@ -78,6 +78,7 @@ def from_mesh(mesh: Any) -> DataParallel:
         if not (_DATA.fullmatch(name) or _MODEL.fullmatch(name)):
             which = f"the mesh dimension {name!r}" if name else "an unnamed mesh dimension"
             raise UsageError(f"cannot tell whether {which} is data parallel", _HINT)
+    # A data-parallel dimension of size 1 counts here too, although `axes` leaves it out.
     has_data_dimension = any(_DATA.fullmatch(name.lower()) for name in mesh.mesh_dim_names or ())
     if mesh.size() < dist.get_world_size() and not has_data_dimension:
         raise UsageError("the mesh covers only some ranks and has no data-parallel dimension", _HINT)

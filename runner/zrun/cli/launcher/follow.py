@@ -102,16 +102,16 @@ class Viewer:
     owner: bool
     preempt_signals: frozenset[int] = frozenset({signal.SIGTERM})
     passed_signals: frozenset[int] = frozenset()
-    """These also end the job, and a script that zrun does not save for gets them in place of SIGTERM."""
+    """Further signals that end the job. If zrun does not save for the script, it gets that signal and not SIGTERM."""
     task: TaskSignals | None = None
     """Set if the script is a task of srun."""
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
     outside_allocation: bool = False
-    """The job runs on Slurm's nodes, and Slurm will tell what has become of it."""
+    """The job runs in a Slurm allocation, and this viewer outside it. It asks Slurm if the coordinator is silent."""
     as_json: bool = False
     heading: str = ""
-    """What starts, to be printed in one line with the dashboard's address."""
+    """The text that announces the job. It is printed in one line with the dashboard's address."""
     start: Callable[[], StartedSupervisor] | None = None
     """Starts the supervisor, if needed. Called after the signal handlers are installed."""
     detach: bool = False
@@ -125,7 +125,7 @@ class Viewer:
     join_watch: JoinWatch | None = None
     """Stops the job if its other nodes will not come."""
     gives_way: Callable[[], bool] | None = None
-    """Whether a new run is about to take this one's place, and say why. The verdict is not shown then."""
+    """Returns whether to omit the verdict, because another run, such as one that replaces this, tells the outcome."""
     host: RunFolder | None = None
     """The job that runs the command above this launch. Its viewer prints to the same terminal."""
 
@@ -143,7 +143,7 @@ class Viewer:
     _held_stage: _Stage | None = None
     """The stage that is not shown yet."""
     _cause_incomplete_since: float | None = None
-    """Since when the job has been RECOVERING from a fault that may as well end it, or whose line is not known yet."""
+    """Since when a RECOVERING line has been delayed, because the restart or the fault's source line is not known."""
     _last_attempt: int | None = None
     _last_resume: int = 0
     """The newest attempt whose resume has been shown, or came before this viewer."""
@@ -163,7 +163,9 @@ class Viewer:
             self._display.lines = RankLines(self.target.folder, ranks=self.ranks)
             if self.continued:
                 self._display.lines.seek_to_end()
-            if self.owner or os.isatty(0):  # the end of an onlooker's input must not quit the debugger
+            # The debugger reads this process's stdin, and quits at its end. So a viewer that does not own the job
+            # connects to it only from a terminal.
+            if self.owner or os.isatty(0):
                 self._debugger = DebugConsole(self.target.folder, sys.stderr if self.as_json else sys.stdout)
         if self.continued:
             self._skip_past(self.target.read_verdict())
@@ -216,7 +218,10 @@ class Viewer:
             self._last_handled_stage = (past["state"], past["reason"])
 
     def _skip_warnings_of_host(self) -> None:
-        """Note as shown the command's warnings. A tool and its ranks import the same libraries, and get the same."""
+        """Do not repeat the warnings that the host's viewer has printed to this terminal.
+
+        The host's command and this launch's ranks often import the same libraries, and so cause the same warnings.
+        """
         if self.host is not None:
             with suppress(ZrunError):
                 warnings = Target(self.host.job, "", self.host).status()["warnings"]
@@ -272,7 +277,7 @@ class Viewer:
             watch = self.join_watch if status["state"] == JobState.PENDING else None
             if watch and (why := watch.reason_to_stop(self._get_client(), now)):
                 self._print_message(f"stopping: {why}")
-                # The next command would not resume a stopped run.
+                # A run with earlier attempts is preempted instead, so that the next command resumes it by itself.
                 self._pending_request = ("preempt" if self.continued else "stop", {})
                 self.join_watch = None
             if status["state"] in FINAL:
@@ -307,9 +312,10 @@ class Viewer:
         if self.task is not None and number == signal.SIGTERM:
             self.task.pass_on_term()
         if self.task is not None and number in WARNINGS:
-            if warning := self.task.request_for(number):
+            if warning_request := self.task.request_for(number):
                 self._requested_by = signal.Signals(number).name
-                self._request(warning, f"{self._requested_by}: {{}}")
+                # `_request` replaces the braces with a description of what will happen.
+                self._request(warning_request, f"{self._requested_by}: {{}}")
                 return None
             if notice := self.task.describe_unhandled(number):
                 self._print_message(notice)
@@ -325,6 +331,8 @@ class Viewer:
             return self._on_interrupt()
         if not self.owner:
             return Exit.INTERRUPTED
+
+        # The signal ends the job. If Ctrl-C has asked for a stop already, that must not become a preemption.
         if not self._interrupts:
             self._requested_by = signal.Signals(number).name
         if number == signal.SIGTERM and self.term_stops and slurm_job.request_for_term() == "stop":
@@ -437,7 +445,7 @@ class Viewer:
         folder = self.target.folder
         is_unsupervised = folder is not None and not self.target.coordinator and not is_supervised(folder)
         if self._supervisor is not None:
-            self._supervisor.poll()
+            self._supervisor.poll()  # reaps it if it has exited
         patience_s = (
             REPLACED_WITHIN_S if folder is not None and is_unsupervised and living_children(folder) else GONE_AFTER_S
         )
@@ -461,6 +469,7 @@ class Viewer:
         self._display.say(f"zrun: {text}", style)
 
     def _show(self, status: StatusView, now: float) -> None:
+        """Print what is new in the status: first the job's state, then notices, failed ranks' output and progress."""
         state = status["state"]
         reason = status["reason"]
         self._show_missed_recoveries(status)
@@ -472,9 +481,9 @@ class Viewer:
         is_routine = is_first_start and not last_reason.startswith("suspected")
         incident = last_incident(status)
         if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
-            pass  # nothing is being recovered, and the verdict follows
+            pass  # the script has exited on purpose, so there is no recovery to show, and the verdict follows
         elif state == JobState.STOPPING and self._is_stop_known(status):
-            pass
+            pass  # the stop has been announced already
         elif state in _ORDINARY_STATES and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not is_joining and not is_routine:
@@ -482,8 +491,8 @@ class Viewer:
 
         for text in collect_notices(status):
             self._display.notice(text)
-        if promise := self._resume_notice.update(status, now):
-            self._print_message(promise)
+        if resume_notice := self._resume_notice.update(status, now):
+            self._print_message(resume_notice)
         if self._display.lines is not None:
             for line in self._display.lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")
@@ -498,6 +507,7 @@ class Viewer:
         has_news = "; " in status["reason"] or last_incident(status)["open"]
         if self._last_request is not None and not has_news:
             return True
+        # A job that takes no steps and has launches only runs a command. Those launches announce the stop themselves.
         folder = self.target.folder
         return folder is not None and not status["step"] and bool(read_launches(folder))
 
@@ -611,7 +621,8 @@ class Viewer:
 
         folder = self.target.folder
         record = command_record.read(folder.root) if folder and verdict["state"] == JobState.PREEMPTED else None
-        if record is not None and record.has_twin:  # the command alone does not say which run it means
+        # If another run has the same command, repeating that would not say which to resume. The hint names the job.
+        if record is not None and record.has_twin:
             verdict["hint"] = repeat_command(self.target.job, len(verdict["nodes"]))
             verdict_json = verdict_json | {"hint": verdict["hint"]}
         if folder is not None and verdict["state"] == JobState.PREEMPTED and backend.read(folder).is_slurm_job_file:
@@ -679,7 +690,7 @@ def _awaits_source_line(status: StatusView, incident: IncidentSummary) -> bool:
 
 
 def _starts_again(status: StatusView) -> bool:
-    """Whether the job is starting a further attempt. One on other nodes is news."""
+    """Whether the job is starting a further attempt on the same nodes. A start on other nodes is always shown."""
     nodes = [attempt["nodes"] for attempt in status["attempts"]]
     starting = status["state"] in (JobState.SETUP, JobState.STARTING) or "no step seen" in status["reason"]
     return starting and len(nodes) > 1 and nodes[-1] == nodes[-2]
@@ -692,7 +703,7 @@ def collect_notices(status: StatusView) -> Iterator[str]:
     yield from map(describe_skipped, status["quarantined"])
     yield from ("\n".join(risk_lines(risk)) for risk in status["resume_risks"])
     for attempt in status["attempts"][-2:]:
-        if attempt["lost_work"] and not attempt["started_over"]:  # which has a risk of its own
+        if attempt["lost_work"] and not attempt["started_over"]:  # starting over is among the resume risks above
             yield describe_lost_work(status["attempts"], [attempt])
 
     yield from (f"warning: {loss['text']}" for loss in status["bad_losses"])

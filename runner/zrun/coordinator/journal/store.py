@@ -117,9 +117,13 @@ class Store(ABC):
     @abstractmethod
     def _writing(self) -> AbstractContextManager[Connection]: ...
     @abstractmethod
-    def beat(self) -> None: ...
+    def beat(self) -> None:
+        """Do the store's periodic work. The journal calls this when it wakes with nothing to commit."""
+
     @abstractmethod
-    def damaged(self, what: str) -> JournalError: ...
+    def damaged(self, what: str) -> JournalError:
+        """Return the error for a journal that cannot be read because of `what`."""
+
     @abstractmethod
     def close(self) -> None: ...
 
@@ -192,8 +196,7 @@ class SqliteStore(Store):
     def beat(self) -> None:
         """Write the journal's file again if it was deleted and `restore_wanted` is set.
 
-        The journal calls `beat` when it wakes with nothing to commit. PostgreSQL's store sends a heartbeat then, but no
-        other coordinator watches this one.
+        PostgreSQL's store sends a heartbeat here, but no other coordinator watches this one.
         """
         if not self.restore_wanted.is_set():
             return

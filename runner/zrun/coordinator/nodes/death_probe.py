@@ -21,6 +21,7 @@ async def probe_agent(cluster: ClusterState, node_entry: NodeEntry, remote_host:
     report = node_entry.report
     closed_at = node_entry.closed
     # Behind a proxy or NAT, the address that the agent reports may belong to another machine here.
+    # An IPv6 socket shows the IPv4 client 10.0.0.5 as ::ffff:10.0.0.5.
     if (
         report is None
         or not 0 < report.peer_port <= _LAST_PORT

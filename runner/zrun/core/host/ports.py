@@ -45,7 +45,7 @@ def _is_free(port: int, family: int) -> bool:
         try:
             probe.bind(("", port))
         except OSError as error:
-            return error.errno == errno.EADDRNOTAVAIL
+            return error.errno == errno.EADDRNOTAVAIL  # the protocol has no address here, so nobody holds the port
     return True
 
 

@@ -30,9 +30,9 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import Proc
 
 OUTCOME_FILE: Final = "command-status"
-"""A file in the run directory of a job whose rank was the host: the exit status of a command that made a launch."""
+"""A file in the run directory of a job whose rank is the host. It gets the command's exit status after a launch."""
 NOTIFYING_JOB: Final = "notifying-job"
-"""Among a launch's options: the job above it that sends its notifications."""
+"""A key in `CommandContext.options`. Its value is the host's job, which sends the launches' notifications for them."""
 _SAME_INTERRUPT_S: Final = 0.5
 """One Ctrl-C reaches several processes, and each passes it on. Within this time they count as one."""
 
@@ -57,13 +57,16 @@ class CommandContext:
         runs: The parent of the run directories.
         python: The interpreter that has zrun's command line.
         own_variables: The variables that zrun's own processes need. None stands for an unset one.
-        typed_variables: A checksum of each variable that the command had from its start.
+        typed_variables: A checksum of each environment variable as it was when the command began. From these, a launch
+            tells which variables the command has changed since.
         fields: The job fields that each launch inherits, as in spec.json.
         options: zrun's options that are not job fields, such as `fresh`, by name.
         job: The job whose rank is the host, if any.
         is_job_file: That job comes from a job file, so its launches belong to this one run of it.
-        is_spare_copy: Another rank on this node runs the same command, and its launches are the ones that run.
-        launch_warning: What the job loses if its script turns out to launch.
+        is_spare_copy: Several ranks of this node run the same command, and this is not the first of them. Only the
+            first may launch. This copy ends with status 0 when it reaches a launcher.
+        slurm_step: The host's SLURM_STEP_ID. A process with another value was started by an srun in the command.
+        launch_warning: A warning for a launch to print, about settings of the host's job that do not apply to it.
 
     """
 
@@ -121,10 +124,11 @@ class Launch:
         python: The ranks' interpreter.
         is_single: The launcher would have started one ordinary process, without torchrun's variables.
         python_path: The ranks' PYTHONPATH, which zrun's own processes must not see.
-        is_typed: The words are torchrun's own command line, which `PET_*` variables complete. If zrun cannot read it,
-            torchrun does, and offers the launch again.
-        no_defaults: The variables for which torchrun has a default, and this launcher has none.
-        is_stage: With `is_single`: no launcher is involved. The command runs this program, and gets its exit status.
+        is_typed: The words are torchrun's command line as the user wrote it, so `PET_*` variables may add options. If
+            zrun cannot parse them, torchrun runs and parses them itself, and a later hook offers the launch again.
+        no_defaults: The environment variables for which torchrun sets a default in its ranks, and this launcher none.
+        is_stage: There is no launcher. The command runs a Lightning script directly, as in `python train.py`, and zrun
+            makes a job of that process. The command gets its exit status. `is_single` is set too.
         handles_signals: The launcher has signal handlers, as torch's has. So its ranks inherit no signal as ignored.
         is_task: The launcher is srun, and this node is one of its tasks.
 
@@ -154,7 +158,7 @@ class CommandFolder:
         context.json    the CommandContext
         running/        an entry for each takeover process, which counts while that process is alive
         KIND.notes      a JSON list, to which `note` appends
-        dispatched      the process that `expect_dispatch` has announced
+        dispatched      a hash of the arguments of a Python process that is about to start, and is to run as a job
         signal-N-PID    signal N has been passed to that takeover process
         ended           the exit status with which the command is to end
 
@@ -209,7 +213,10 @@ class CommandFolder:
         return (self.path / "launches.notes").exists()
 
     def expect_dispatch(self, arguments: list[str]) -> None:
-        """Announce that the Python process with these arguments is to run as a job, although it is no launcher."""
+        """Announce that the Python process with these arguments is to run as a job, although it is no launcher.
+
+        A process calls this before it starts that child, which then recognizes itself with `take_dispatch`.
+        """
         (self.path / "dispatched").write_text(_digest(arguments))
 
     def take_dispatch(self, arguments: list[str]) -> bool:
@@ -264,7 +271,8 @@ class CommandFolder:
             is_recent = time.time() - claimed_at_ns / 1e9 < _SAME_INTERRUPT_S
             if not repeats or is_recent:
                 return False
-            # The callers compete for the repetition through a new marker, named after the time of the old one.
+            # Several processes may find the marker old at once, and only one may win. So they race to create a second
+            # marker, whose name they all derive from the time of the old one.
             if not self._claim(f"{name}-{claimed_at_ns}", repeats=False):
                 return False
             marker.touch()

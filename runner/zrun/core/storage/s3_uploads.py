@@ -22,6 +22,7 @@ class ParallelUpload:
     """
 
     def __init__(self, call: Callable[..., Any], place: ObjectPath, size: int) -> None:
+        # `place.key` is BUCKET/KEY, and `call` knows the bucket already.
         key = place.key.partition("/")[2]
         self._call = partial(call, Key=key, UploadId=call("create_multipart_upload", Key=key)["UploadId"])
         self._part_size = part_size(size)
@@ -43,7 +44,7 @@ class ParallelUpload:
         if len(self._in_flight) >= PARTS_IN_FLIGHT:
             done, self._in_flight = wait(self._in_flight, return_when=FIRST_COMPLETED)
             for part in done:
-                part.result()
+                part.result()  # raises if the part's upload has failed
 
         body = bytes(self._buffer)
         self._buffer = bytearray()
@@ -75,7 +76,9 @@ def list_uploads(call: Callable[..., Any], prefix: str) -> list[tuple[str, str]]
         entries = page.get("Uploads", ())
         uploads += [(entry["Key"], entry["UploadId"]) for entry in entries if entry["Key"].startswith(prefix)]
 
-        following = {name: page[f"Next{name}"] for name in ("KeyMarker", "UploadIdMarker") if page.get(f"Next{name}")}
-        if not page.get("IsTruncated") or not following or following == markers:
+        next_markers = {
+            name: page[f"Next{name}"] for name in ("KeyMarker", "UploadIdMarker") if page.get(f"Next{name}")
+        }
+        if not page.get("IsTruncated") or not next_markers or next_markers == markers:
             return uploads
-        markers = following
+        markers = next_markers

@@ -92,7 +92,9 @@ class Limits:
 
     def record_phase(self, phase: Phase, seconds: float, own: str = "") -> None:
         """Record the duration of a completed phase other than a step. `own` names a custom phase."""
-        if own == AFTER_TRAINING:  # a save interrupts it, and its first part says nothing about the rest
+        # The time after the training loop is not learned. A final save splits it in two, and a short part before the
+        # save would give too short a timeout for the part after it.
+        if own == AFTER_TRAINING:
             return
         name = _key(phase, own)
         self._phases[name] = max(self._phases.get(name, 0.0), seconds)

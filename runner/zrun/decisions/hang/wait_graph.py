@@ -5,8 +5,8 @@ in flight, one per bucket. Following these edges leads to a rank outside any col
 collective, a cycle (a deadlock across groups), or a collective that all members have entered. Collectives are compared
 only within a group. Sends and receives are ignored, because they involve two ranks and say nothing about the others.
 
-A collective is overtaken if the rank has finished a later one in another group. A script may leave one pending for as
-long as it likes, so the rank does not count as waiting in it.
+A collective is *overtaken* if the rank has since finished a later one in another group, as can happen with
+`async_op=True`. A script may leave it pending for as long as it likes, so the rank does not count as waiting in it.
 
 For example, rank 0 is in all_reduce #8 of group A, in which rank 1 has only reached #7. Rank 1 is in all_gather #5 of
 group B, in which rank 2 has only reached #4. Rank 2 is in no collective, so it is the culprit, and has `not-arrived`.
@@ -160,7 +160,10 @@ def _build_graph(standings: Standings) -> _WaitGraph:
 
 
 def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standings) -> WaitCause | None:
-    """Detect ranks that are still inside a collective that other ranks have completed."""
+    """Detect ranks that are still inside a collective that other ranks have completed.
+
+    The heartbeats then do not show which of them is at fault, so the cause is inconclusive.
+    """
     involved: set[int] = set()
     because = []
 
@@ -185,7 +188,10 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
 
 
 def _find_overtaken(standings: Standings) -> WaitCause | None:
-    """Report overtaken collectives. Whether a rank has come back to wait for one cannot be seen."""
+    """Report the overtaken collectives, if there are any. Call this only if no rank is inside a collective.
+
+    A rank may be blocked in wait() for one of them, but its heartbeat does not show that. So the cause is inconclusive.
+    """
     pending = {
         rank: position.oldest
         for rank, positions in standings.items()
@@ -194,8 +200,8 @@ def _find_overtaken(standings: Standings) -> WaitCause | None:
     }
     if not pending:
         return None
-    places = _group_by(pending, lambda position: f"left {position.op} #{position.sequence} pending")
-    return WaitCause("inconclusive", tuple(sorted(standings)), (_format_groups(places),))
+    ranks_by_collective = _group_by(pending, lambda position: f"left {position.op} #{position.sequence} pending")
+    return WaitCause("inconclusive", tuple(sorted(standings)), (_format_groups(ranks_by_collective),))
 
 
 def _waits_in(positions: Sequence[GroupPosition]) -> GroupPosition | None:
@@ -216,10 +222,11 @@ def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
 def _prove_mismatch(standings: Standings) -> WaitCause | None:
     """Find unfinished collectives that differ, at a position that all members of the group have reached.
 
-    A difference proves a hang only if it is awaited: some party is blocked, or no party has overtaken its collective.
+    For example, collective #8 is an all_reduce on rank 0, and a broadcast on rank 1. Neither can ever finish.
     """
     for members in _by_group(standings):
         reached_by_all = min(position.sequence for position in members.values())
+        # `position.oldest` without `position.inside` means an overtaken collective, which is unfinished too.
         oldest = {
             rank: position.first_unfinished for rank, position in members.items() if position.inside or position.oldest
         }
@@ -265,14 +272,14 @@ def _align_with_slowest(members: Mapping[int, GroupPosition]) -> dict[int, Group
     return aligned
 
 
-def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
+def _find_cycles(graph: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
     """Return the ranks in cycles that wait for no rank outside the cycle.
 
     A set of ranks is such a cycle if each of them waits, directly or not, for exactly that set.
     """
     cycle_ranks: set[int] = set()
     for ranks in set(reached.values()):
-        if ranks and all(rank in waits.place and reached[waits.place[rank]] == ranks for rank in ranks):
+        if ranks and all(rank in graph.place and reached[graph.place[rank]] == ranks for rank in ranks):
             cycle_ranks |= ranks
     return tuple(sorted(cycle_ranks))
 
@@ -318,14 +325,14 @@ def _format_groups(ranks_by_label: Mapping[str, Sequence[int]]) -> str:
     return "; ".join(f"{format_ranks(ranks)} {label}" for label, ranks in ranks_by_label.items())
 
 
-def _describe_waits(culprits: Sequence[int], waits: _WaitGraph) -> tuple[str, ...]:
+def _describe_waits(culprits: Sequence[int], graph: _WaitGraph) -> tuple[str, ...]:
     """Return one line for each collective in which ranks wait for a culprit."""
     named = set(culprits)
     blocked = dict[str, set[int]]()
-    for place, ranks in waits.behind.items():
+    for place, ranks in graph.behind.items():
         if named & set(ranks):
-            for rank in (rank for rank, rank_place in waits.place.items() if rank_place == place):
-                blocked.setdefault(f"{waits.inside[rank].op} #{place[1]}", set()).add(rank)
+            for rank in (rank for rank, rank_place in graph.place.items() if rank_place == place):
+                blocked.setdefault(f"{graph.inside[rank].op} #{place[1]}", set()).add(rank)
     return tuple(f"{format_ranks(ranks)} blocked in {where}" for where, ranks in blocked.items())
 
 

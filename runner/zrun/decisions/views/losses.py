@@ -13,8 +13,11 @@ def bad_losses_view(job: Job) -> list[BadLossStatus]:
 def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
     """Describe one bad loss. The text must not change later, or the console would print it again."""
     loss = record.loss
-    earlier = [saved.step for saved in job.checkpoints if saved.step < loss.step and is_engine_checkpoint(saved.path)]
-    is_lasting = record is job.bad_losses[-1] and loss.course is not None and not loss.course.finite
+    earlier_steps = [
+        saved.step for saved in job.checkpoints if saved.step < loss.step and is_engine_checkpoint(saved.path)
+    ]
+    # `loss.course` says what has followed, such as whether the newest loss is finite. Old agents do not report it.
+    is_still_bad = record is job.bad_losses[-1] and loss.course is not None and not loss.course.finite
     return {
         "name": loss.name,
         "step": loss.step,
@@ -22,9 +25,10 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
         "rank": loss.rank,
         "attempt": record.attempt,
         "at_s": round(record.at, 3),
-        "checkpoint": max(earlier, default=None),
+        "checkpoint": max(earlier_steps, default=None),
         "text": f"{loss.name} became {loss.value} at step {loss.step} on rank {loss.rank}",
-        "lasting": is_lasting and max(record.attempt, record.repeated_in) == job.attempt,
+        # It lasts only if the current attempt has seen it, either first or again after a restart (`repeated_in`).
+        "lasting": is_still_bad and max(record.attempt, record.repeated_in) == job.attempt,
         "script_save": _find_script_save(job, loss),
     }
 
@@ -32,7 +36,8 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
 def _find_script_save(job: Job, loss: BadLoss) -> HealthySaveStatus | None:
     """Return the script's last save before the bad loss.
 
-    A rank names that save once the script writes or deletes another. Until then it is the script's newest.
+    If the script writes or deletes a checkpoint after the bad loss, a rank reports the last healthy one in
+    `course.save`. Without such a report, the script's newest checkpoint is still that one.
     """
     save = loss.course.save if loss.course is not None else None
     if save is None and (newest := script_checkpoint(job)) is not None:

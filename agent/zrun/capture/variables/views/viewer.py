@@ -1,7 +1,15 @@
 """Describes any live value as a View, through which it is saved, restored and compared.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+In `View(kind, shape, content)`, the shape is what cannot be changed in place, and the content is what can. `items` and
+`members` are the further values that this one holds. For example:
+
+    value                  kind      shape                   content      holds
+    deque([a, b], 10)      LIST      its class, and 10       none         items: a and b
+    torch.Generator()      RANDOM    its class and device    its state
+    the script's Meter()   OBJECT    its class               none         members: its attributes
+    a logger               FIXED     its class               none
+
+A resume cannot create a FIXED value, and only checks its shape. UnseenError means that a value's state cannot be read.
 """
 
 import functools
@@ -40,7 +48,8 @@ _CONCURRENT: Final = ("queue", "_queue", "concurrent", "multiprocessing", "subpr
 class Viewer:
     """Chooses the View of a value by its type.
 
-    `own` tells the script's modules from libraries. `held` names the models' tensors and storages, by id.
+    `own` describes the script's own code, as opposed to libraries. `held` maps the id() of each of the models' tensors
+    and storages to its name. Their views have only that name in the place of the data.
     """
 
     def __init__(self, own: OwnCode, held: Mapping[int, str]) -> None:
@@ -86,16 +95,22 @@ class Viewer:
         content = [state.words.hex(), state.rest]
         bit_generator = getattr(value, "bit_generator", value)
         seed = getattr(getattr(bit_generator, "seed_seq", None), "state", None)
+        # NumPy's spawn() derives further generators from the seed sequence. So that sequence is state too if spawn()
+        # has been called, or if the word occurs in the script's source.
         if seed is not None and (seed["n_children_spawned"] or "spawn" in self._own.words):
-            # NumPy spawns further generators from the seed sequence, so that is state too.
+            # The round trip through JSON turns arrays and tuples into lists.
             content.append(json.loads(json.dumps(seed, default=lambda numbers: numbers.tolist())))
         shape = [*name_of(type(value)), type(bit_generator).__name__, str(getattr(value, "device", ""))]
         return View(Kind.RANDOM, shape, content, members=state_attributes(value))
 
     def _of_instance(self, value: Any) -> View:
+        """View an object by its attributes, unless it needs no saving or keeps its state elsewhere."""
         kind = type(value)
         module = str(kind.__module__)
         is_namespace = ".".join(name_of(kind)) in NAMESPACES
+
+        # A *service* is a library's object that holds no state of the training, such as a logger or a lock.
+        # A threading.local counts as one only while nothing is stored in it.
         has_local_values = kind is threading.local and bool(vars(value))
         if is_service(kind) and not has_local_values and not self._own.has(module):
             return View(Kind.FIXED, name_of(kind))
@@ -111,6 +126,8 @@ class Viewer:
 
 def is_python_class(kind: type) -> bool:
     """Whether an instance has no state but its attributes, even if the class has a `__new__` of its own."""
+    # A `__new__` written in Python is stored as a staticmethod. Any other belongs to a native class, whose instances
+    # may have hidden fields. The last base, `object`, has none and is left out.
     constructors = (vars(base).get("__new__") for base in kind.__mro__[:-1])
     has_attributes = bool(kind.__dictoffset__) or hasattr(kind, "__slots__")
     return has_attributes and all(

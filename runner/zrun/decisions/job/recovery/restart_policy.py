@@ -45,12 +45,16 @@ from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+
+# Refusals and tries of a resume option use no budget. Ranks that cannot write their ledger would forget them, and
+# repeat the same one forever. These limits end such a job.
 _MAX_LOOP_REFUSALS: Final = 3
-"""The limit on refused resumes in a row. Such a refusal recurs only if the ranks cannot write their ledger."""
+"""How many attempts in a row may refuse to resume a loop that `--capture-loop` has saved."""
 _MAX_REFUSALS: Final = 8
-"""The limit on refusals of any kind in a row. A retried set-up takes two, and one more per further refused folder."""
+"""The same for refusals of any kind. A healthy job can need several, such as one for each refused output folder."""
 _MAX_OPTION_TRIES: Final = 8
-"""More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
+"""How many values of a resume option may fail in a row. zrun has fewer candidates than this."""
+
 _OPTION_HINT: Final = (
     "fix the error if it is the script's own; otherwise tell zrun how the script resumes, with --restart-args or "
     "restart.args, or set checkpoint.resume=never to start over"
@@ -146,6 +150,7 @@ def _is_max_restarts_zero(job: Job) -> bool:
 def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     """Decide whether to restart. The incident must have a verdict, and the attempt must have ended on every node."""
     decision = _decide(job, attempt, incident)
+    # Whichever rule has given up during an outage, tell the user which server or storage to check.
     if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
         return replace(decision, hint=advise_on_outage(job, incident))
     return decision
@@ -213,6 +218,8 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=True, reason=outage_wait.reason, backoff_s=delay_s, free=True, waits=True)
 
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
+    # An outage gets here only once its wait is over. If the job fails now, name that as the reason, and not a bug or
+    # a budget. A decision with a hint of its own is more specific, and stays.
     if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
         return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
     return decision
@@ -261,12 +268,12 @@ def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) ->
     """Restart for free after zrun has refused a resume or a set-up, unless that keeps happening."""
     refusals = [other for other in job.incidents if other.fault is FaultClass.REFUSAL]
     loop_refusals = [refusal for refusal in refusals if _has_code(refusal, ErrorCode.LOOP_REFUSED)]
-    # Give up if each of the last `most` attempts was refused. A loop refusal is the refused resume of a captured loop.
-    for counted, most in ((loop_refusals, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
-        if sum(refusal.attempt > attempt.number - most for refusal in counted) >= most:
+    # Give up if each of the last `limit` attempts was refused. In attempt 7, a limit of 3 looks at attempts 5, 6 and 7.
+    for counted_refusals, limit in ((loop_refusals, _MAX_LOOP_REFUSALS), (refusals, _MAX_REFUSALS)):
+        if sum(refusal.attempt > attempt.number - limit for refusal in counted_refusals) >= limit:
             hint = "check that the ranks can write to the run directory"
             hint += ", or resume without --capture-loop" if loop_refusals else ""
-            return Decision(restart=False, reason=f"not retried: {most} attempts in a row were refused", hint=hint)
+            return Decision(restart=False, reason=f"not retried: {limit} attempts in a row were refused", hint=hint)
 
     plan = "leaving the resume to the script; " if _has_code(incident, ErrorCode.LOOP_REFUSED) else ""
     return Decision(restart=True, reason=f"{plan}this uses no restart", free=True)
@@ -294,6 +301,7 @@ def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ..
 def _decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Decision | None:
     """Try a repeated failure on another node before blaming the data or the code. The extra attempt is free."""
     move = propose_move(job, incident)
+    # Moving takes a node to move to. Although it is free, it is offered only while the budget would allow a restart.
     if move is None or not find_replacements(job) or not _decide_by_budget(job, attempt, verdict.fault, "").restart:
         return None
     reason = f"the same failure twice on {move.node}: moving its ranks to another node"
@@ -304,7 +312,10 @@ def _decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdic
 def _decide_by_blame(
     job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, crashes: int
 ) -> Decision | None:
-    """Return the decision for a failure that a plain retry would not fix."""
+    """Return the decision for a failure that a plain retry would not fix, or else None.
+
+    `crashes` counts the attempts in a row in which zrun's own agent or shim has failed.
+    """
     blame = assign_blame(job, attempt, incident, verdict)
     if blame.data is not None:
         return replace(_decide_for_batch(job, blame.data, verdict), first_incident=blame.first_incident)
@@ -399,6 +410,7 @@ def _crash_loop(verdict: Verdict, crashes: int) -> Decision:
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
     """Restart without the bad data, or fail if the quarantine, the user's rules or the budget do not allow that."""
+    # `entries` is the data to leave out from now on. `lift` is set if data was left out, and the failure came anyway.
     if poison.lift or not poison.entries:
         recurs = bool(poison.lift)
         return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
@@ -427,7 +439,8 @@ def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefi
     restart = spec.restart if spec is not None else Restart()
     used = job.spent.by_class.get(fault, 0)
 
-    # Ranks that disagree use the budget of their symptom, but none of them has crashed.
+    # The reason normally names the class, as in "crash restart 1 of 3". If the ranks have taken different `paths`
+    # through the script, the crash or hang is only a symptom. Its budget pays, but the reason omits the word.
     verdict = job.open_incident.verdict if job.open_incident is not None else None
     kind = "" if verdict is not None and verdict.paths else f"{fault} "
 
