@@ -46,11 +46,17 @@ def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     """
     node = this_node(consensus.world_size)
     unshared_dir = env.get(env.UNSHARED_RUN_DIR)
-    # The ranks vote on whether the directory lies in a run directory that the nodes do not share.
-    if node.nodes == 1 or not any(consensus.numbers(bool(unshared_dir) and str(directory).startswith(unshared_dir))):
+    if node.nodes == 1:
         return None
+
+    # The directory is unshared if any rank finds that it lies in a run directory that the nodes do not share.
+    is_unshared = bool(unshared_dir) and str(directory).startswith(unshared_dir)
+    answers_of_all_ranks = consensus.numbers(is_unshared)
+    if not any(answers_of_all_ranks):
+        return None
+
     first_directory, rank_count = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
-    if node.number:
+    if node.number != 0:
         # From now on, `get_storage` returns this object for the paths in that directory.
         mounts[Path(first_directory)] = FirstNodeDisk(Path(first_directory), _SENT_BYTES // consensus.world_size)
     return range(rank_count)

@@ -143,29 +143,31 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
     record.torchrun = False
     if record.killing or state.doing not in (Doing.STARTING, Doing.RUNNING):
         return
-    no_rank_started = not any(worker.pid for worker in record.workers.values())
-    if not no_rank_started and not record.living:
-        return
+    any_rank_started = any(worker.pid for worker in record.workers.values())
+    all_ranks_exited = any_rank_started and not record.living
+    if all_ranks_exited:
+        return  # torchrun's ordinary end: the ranks' own exits say how the attempt went
 
-    if no_rank_started and event.address_in_use and record.launches < LAUNCHES:
+    port_was_in_use = not any_rank_started and event.address_in_use
+    if port_was_in_use and record.launches < LAUNCHES:
         record.launches += 1
         record.torchrun = True
         why = f"the port was in use: launch {record.launches} of {LAUNCHES}"
         state.out.append(StartTorchrun(plan_of(state), record.launches, why))
         return
 
-    if no_rank_started:
-        kind = FailureKind.LAUNCH
-        message = "torchrun exited before starting any rank"
-    else:
+    if any_rank_started:
         kind = FailureKind.SIGNALED if event.signal else FailureKind.EXITED
         message = "torchrun exited while its ranks were running"
+    else:
+        kind = FailureKind.LAUNCH
+        message = "torchrun exited before starting any rank"
     message += f" ({event.signal or f'code {event.exit_code}'})"
-    if no_rank_started and event.address_in_use:
+    if port_was_in_use:
         message = f"the rendezvous port was in use in all {LAUNCHES} launches"
 
     plan = plan_of(state)
-    lost_store = no_rank_started and plan.node_rank > 0 and _has_store_error(event.last_lines)
+    lost_store = not any_rank_started and plan.node_rank > 0 and _has_store_error(event.last_lines)
     if lost_store:
         # A LAUNCH failure would count as a root cause, but this one only follows from a problem on node rank 0.
         kind = FailureKind.EXITED

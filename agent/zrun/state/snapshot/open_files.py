@@ -56,9 +56,10 @@ def read_range(file: OpenFile, start: int, end: int) -> bytes:
     """Return the bytes from `start` up to `end`, or fewer if the file ends before that."""
     data = bytearray(end - start)
     filled = 0
-    while filled < len(data) and (
-        count := file.read_into(memoryview(data)[filled : filled + file.block], start + filled)
-    ):
+    while filled < len(data):
+        count = file.read_into(memoryview(data)[filled : filled + file.block], start + filled)
+        if not count:
+            break
         filled += count
     return bytes(data[:filled])
 

@@ -344,7 +344,11 @@ class Viewer:
 
     def _on_interrupt(self) -> int | None:
         """Handle Ctrl-C: the first stops the job gracefully, the second at once, and the third ends the viewer."""
-        self._interrupts += 2 if self._at_prompt() and not self._interrupts else 1  # a paused rank cannot save
+        if self._at_prompt() and not self._interrupts:
+            self._interrupts = 2  # a rank at the debugger's prompt cannot save, so skip the graceful stop
+        else:
+            self._interrupts += 1
+
         if self._interrupts > 2:
             self._print_message("exiting; an immediate stop was requested")
             return Exit.INTERRUPTED
@@ -446,9 +450,8 @@ class Viewer:
         is_unsupervised = folder is not None and not self.target.coordinator and not is_supervised(folder)
         if self._supervisor is not None:
             self._supervisor.poll()  # reaps it if it has exited
-        patience_s = (
-            REPLACED_WITHIN_S if folder is not None and is_unsupervised and living_children(folder) else GONE_AFTER_S
-        )
+        may_get_new_supervisor = folder is not None and is_unsupervised and living_children(folder)
+        patience_s = REPLACED_WITHIN_S if may_get_new_supervisor else GONE_AFTER_S
         if folder is not None and is_unsupervised and now - self._unreachable_since >= patience_s:
             if self.outside_allocation:
                 raise UnreachableError(f"{self.target.job}: its first node does not answer")
@@ -529,6 +532,8 @@ class Viewer:
         """
         state = status["state"]
         reason = status["reason"]
+
+        # Wait a little for the whole cause, so that it can be printed in one line.
         began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
         is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
         self._cause_incomplete_since = began if is_incomplete else None
@@ -541,23 +546,34 @@ class Viewer:
             self._held_stage = None
             if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
                 return  # the pause was never announced
-
-            cause = incident["headline"]
-            rest_of_reason = without_cause(reason, cause)
-            awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
-            if cause and cause in reason and self._is_new_cause(incident):
-                self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
-                self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
-            elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest_of_reason:
-                self._print_state(state, rest_of_reason)  # what the job waits for is news, however short the delay
-            elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
-                self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
-            elif rest_of_reason or state != previous_state:
-                self._print_state(state, rest_of_reason)
+            self._print_or_hold(status, incident, previous_state, began=began, now=now)
 
         if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
             self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
             self._held_stage = None
+
+    def _print_or_hold(
+        self, status: StatusView, incident: IncidentSummary, previous_state: str, *, began: float, now: float
+    ) -> None:
+        """Print a new stage, or hold it back if it is a routine part of a recovery."""
+        state = status["state"]
+        reason = status["reason"]
+        cause = incident["headline"]
+        rest_of_reason = without_cause(reason, cause)
+        awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
+
+        if cause and cause in reason and self._is_new_cause(incident):
+            # A new cause is always printed. If the rest is only the wait for the ranks to exit, that part is held.
+            self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
+            self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
+        elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest_of_reason:
+            # In an outage, the user learns what the job waits for, however short the delay.
+            self._print_state(state, rest_of_reason)
+        elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
+            # These are the routine stages between the cause and the resume.
+            self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
+        elif rest_of_reason or state != previous_state:
+            self._print_state(state, rest_of_reason)
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
         """A line that was held back for `age_s` has the time at which its stage began."""

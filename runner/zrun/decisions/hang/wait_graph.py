@@ -33,6 +33,8 @@ _MAX_LISTED_RANKS: Final = 8
 _MAX_SIDES: Final = 4
 Standings = Mapping[int, Sequence[GroupPosition]]
 """Each rank's position in every process group that it has used."""
+_CollectiveId = tuple[int, int]
+"""Identifies one collective: its process group, and its sequence number within that group."""
 _SAME_SIZE: Final = frozenset(
     {
         "all_reduce",
@@ -68,41 +70,37 @@ class WaitCause:
 class _WaitGraph:
     """The wait-for graph.
 
-    Ranks at the same position wait for the same ranks. Storing edges per position instead of per pair of ranks lets
+    Ranks in the same collective wait for the same ranks. Storing edges per collective instead of per pair of ranks lets
     this scale to thousands of ranks. For the example at the top of this module:
 
-        place              {0: (A, 8), 1: (B, 5)}
-        behind             {(A, 8): (1,), (B, 5): (2,)}
-        awaited_by(0)      (1,)
-        reached((A, 8))    {1, 2}
+        collective_of          {0: (A, 8), 1: (B, 5)}
+        missing                {(A, 8): (1,), (B, 5): (2,)}
+        awaited_by(0)          (1,)
+        all_awaited((A, 8))    {1, 2}
     """
 
     inside: Mapping[int, GroupPosition]
-    """The collective that each waiting rank is in."""
-    place: Mapping[int, "_Position"]
-    """The position of each rank that is inside a collective."""
-    behind: Mapping["_Position", tuple[int, ...]]
-    """For each position, the members of its group that have not reached it."""
+    """For each waiting rank, the details of the collective that it waits in."""
+    collective_of: Mapping[int, _CollectiveId]
+    """For each waiting rank, the id of that collective."""
+    missing: Mapping[_CollectiveId, tuple[int, ...]]
+    """For each of these collectives, the members of its group that have not reached it."""
 
     def awaited_by(self, rank: int) -> tuple[int, ...]:
-        return self.behind[self.place[rank]] if rank in self.place else ()
+        return self.missing[self.collective_of[rank]] if rank in self.collective_of else ()
 
-    def reached(self, start: "_Position") -> frozenset[int]:
-        """Return all ranks that this position waits for, directly or transitively."""
+    def all_awaited(self, start: _CollectiveId) -> frozenset[int]:
+        """Return all ranks that this collective waits for, directly or transitively."""
         ranks: set[int] = set()
         visited = {start}
         to_visit = [start]
         while to_visit:
-            new_ranks = set(self.behind[to_visit.pop()]) - ranks
+            new_ranks = set(self.missing[to_visit.pop()]) - ranks
             ranks |= new_ranks
-            further = {self.place[rank] for rank in new_ranks if rank in self.place} - visited
+            further = {self.collective_of[rank] for rank in new_ranks if rank in self.collective_of} - visited
             visited |= further
             to_visit += further
         return frozenset(ranks)
-
-
-_Position = tuple[int, int]
-"""A process group and a sequence number within it."""
 
 
 def find_wait_cause(standings: Standings) -> WaitCause | None:
@@ -112,7 +110,7 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     if not inside:
         return _find_overtaken(standings)
 
-    awaited_ranks = {place: graph.reached(place) for place in graph.behind}
+    awaited_ranks = {collective: graph.all_awaited(collective) for collective in graph.missing}
     # The chains of waits end at the ranks that wait for nobody.
     chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not graph.awaited_by(rank)})
     outside = tuple(rank for rank in chain_ends if rank not in inside)
@@ -123,7 +121,7 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
         return mismatch
 
     # No collective lacks a member, and yet they do not finish.
-    if not any(graph.behind.values()):
+    if not any(graph.missing.values()):
         stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
         return _find_contradiction(inside, standings) or stall
     if outside:
@@ -144,7 +142,7 @@ def _build_graph(standings: Standings) -> _WaitGraph:
         for rank, positions in sorted(standings.items())
         if (position := _waits_in(positions)) is not None
     }
-    place = {rank: (position.group, position.sequence) for rank, position in inside.items()}
+    collective_of = {rank: (position.group, position.sequence) for rank, position in inside.items()}
 
     # For each group, the (rank, newest sequence number) of its members.
     members: dict[int, list[tuple[int, int]]] = {}
@@ -152,11 +150,11 @@ def _build_graph(standings: Standings) -> _WaitGraph:
         for position in positions:
             members.setdefault(position.group, []).append((rank, position.sequence))
 
-    behind = {
+    missing = {
         (group, sequence): tuple(rank for rank, newest in members.get(group, ()) if newest < sequence)
-        for group, sequence in sorted(set(place.values()))
+        for group, sequence in sorted(set(collective_of.values()))
     }
-    return _WaitGraph(inside, place, behind)
+    return _WaitGraph(inside, collective_of, missing)
 
 
 def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standings) -> WaitCause | None:
@@ -220,9 +218,9 @@ def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
 
 
 def _prove_mismatch(standings: Standings) -> WaitCause | None:
-    """Find unfinished collectives that differ, at a position that all members of the group have reached.
+    """Find unfinished collectives that differ, at a sequence number that all members of the group have reached.
 
-    For example, collective #8 is an all_reduce on rank 0, and a broadcast on rank 1. Neither can ever finish.
+    For example, collective #8 is an all_reduce on rank 0, and a broadcast on rank 1.
     """
     for members in _by_group(standings):
         reached_by_all = min(position.sequence for position in members.values())
@@ -236,9 +234,13 @@ def _prove_mismatch(standings: Standings) -> WaitCause | None:
             mismatch = find_mismatch(
                 {rank: position for rank, position in pending.items() if position.sequence <= reached_by_all}
             )
-            parties = [members[rank] for rank in mismatch.culprits] if mismatch is not None else []
-            is_awaited = any(position.blocking for position in parties) or all(position.inside for position in parties)
-            if parties and is_awaited:
+            if mismatch is None:
+                continue
+
+            # The difference proves a hang only if a rank waits for the result. That is so if one is known to be
+            # blocked, or if none has gone on to finish a collective in another group.
+            parties = [members[rank] for rank in mismatch.culprits]
+            if any(position.blocking for position in parties) or all(position.inside for position in parties):
                 return mismatch
     return None
 
@@ -272,20 +274,22 @@ def _align_with_slowest(members: Mapping[int, GroupPosition]) -> dict[int, Group
     return aligned
 
 
-def _find_cycles(graph: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
+def _find_cycles(graph: _WaitGraph, awaited_ranks: Mapping[_CollectiveId, frozenset[int]]) -> tuple[int, ...]:
     """Return the ranks in cycles that wait for no rank outside the cycle.
 
     A set of ranks is such a cycle if each of them waits, directly or not, for exactly that set.
     """
     cycle_ranks: set[int] = set()
-    for ranks in set(reached.values()):
-        if ranks and all(rank in graph.place and reached[graph.place[rank]] == ranks for rank in ranks):
+    for ranks in set(awaited_ranks.values()):
+        if ranks and all(
+            rank in graph.collective_of and awaited_ranks[graph.collective_of[rank]] == ranks for rank in ranks
+        ):
             cycle_ranks |= ranks
     return tuple(sorted(cycle_ranks))
 
 
 def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
-    """Detect different operations or sizes at the same position of one group."""
+    """Detect different operations or sizes at the same sequence number of one group."""
     positions: dict[int, dict[int, GroupPosition]] = {}
     for rank, position in members.items():
         if position.op not in POINT_TO_POINT:
@@ -329,10 +333,10 @@ def _describe_waits(culprits: Sequence[int], graph: _WaitGraph) -> tuple[str, ..
     """Return one line for each collective in which ranks wait for a culprit."""
     named = set(culprits)
     blocked = dict[str, set[int]]()
-    for place, ranks in graph.behind.items():
+    for collective, ranks in graph.missing.items():
         if named & set(ranks):
-            for rank in (rank for rank, rank_place in graph.place.items() if rank_place == place):
-                blocked.setdefault(f"{graph.inside[rank].op} #{place[1]}", set()).add(rank)
+            for rank in (rank for rank, own_collective in graph.collective_of.items() if own_collective == collective):
+                blocked.setdefault(f"{graph.inside[rank].op} #{collective[1]}", set()).add(rank)
     return tuple(f"{format_ranks(ranks)} blocked in {where}" for where, ranks in blocked.items())
 
 

@@ -70,9 +70,12 @@ def options_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
     options = {}
     for variable, name in VARIABLES.items():
         value = environment.get(variable, "")
-        if value and name in _FLAGS and not value.isdecimal():
+        if not value:
+            continue
+        if name in _FLAGS and not value.isdecimal():
             raise Wrong(f"{variable} is {quoted(value)}", "set it to 0 or 1")
-        if value and (name not in _FLAGS or int(value)):
+        is_disabled_flag = name in _FLAGS and int(value) == 0
+        if not is_disabled_flag:
             options[name] = value
     return options
 

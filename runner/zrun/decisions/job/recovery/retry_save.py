@@ -30,7 +30,8 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
     if job.policy < Policy.V6:
         return cause.boundary
     # A rank that is stuck in an earlier step would never join the save.
-    return min([cause.boundary, *(_last_finished(failure) for failure in incident.failures if failure.step)]) or None
+    finished_steps = [_last_finished(failure) for failure in incident.failures if failure.step]
+    return min([cause.boundary, *finished_steps]) or None  # at step 0 there is nothing to save
 
 
 def _last_finished(failure: Failure) -> int:
