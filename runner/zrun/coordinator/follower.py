@@ -39,6 +39,8 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
         wrong=AuthRateLimiter(log),
         aliases=listener.aliases,
     )
+    # Only the journal shows whether a join token is valid. A follower just refers its bearer to the leader, so it
+    # accepts any. A node's credential can be checked by its signature.
     auth.accepts_agent_token = lambda token: (
         token.startswith(JOIN_PREFIX) or (token.startswith(NODE_PREFIX) and listener.keys.is_signed(token))
     )

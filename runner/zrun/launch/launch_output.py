@@ -1,7 +1,11 @@
-"""The output of a finished launch, which the rest of its command may read although the launch is passed over.
+"""Checks and repeats the output of a finished launch, when a resumed command skips that launch.
 
-That output is of two kinds. Result files, such as a table of scores, are recorded at the launch's end, and checked
-before it is passed over. Printed output is repeated from the logs.
+Take a shell script with `torchrun eval.py | tee eval.log`, followed by further commands. If it is resumed after that
+launch has finished, zrun does not run the launch again. But the later commands may read its output:
+
+- Files, such as a table of scores. `describe_results` records them at the launch's end, and `lost_results` checks them
+  before the launch is skipped.
+- Printed lines. `print_again` repeats them from the logs.
 """
 
 import hashlib
@@ -34,7 +38,11 @@ def describe_results(folder: RunFolder) -> dict[str, tuple[int, str]]:
 
 
 def _marked_results(folder: RunFolder) -> list[str]:
-    """Return the files that the ranks have marked as their results. The marks of 0.4.0 are empty, and are skipped."""
+    """Return the paths of the files that the ranks have written.
+
+    For each, a rank has left a *mark* in the run directory: a small file that contains the path. Release 0.4.0 left
+    empty marks, which are skipped.
+    """
     marks = folder.result_mark("").parent.glob("result-*")
     return sorted(filter(None, map(procfs.read_or_empty, marks)))
 
@@ -64,6 +72,7 @@ def print_again(folder: RunFolder, host_pid: int) -> None:
         return
 
     for attempt in logs.attempts(folder):
+        # A launcher prints only its own node's ranks. `takewhile` abandons any other rank's log at its first line.
         rank_logs = (
             takewhile(_is_of_first_node, _read(folder.rank_log(attempt, rank))) for rank in logs.ranks(folder, attempt)
         )
@@ -75,6 +84,7 @@ def print_again(folder: RunFolder, host_pid: int) -> None:
 
 
 def _is_of_first_node(line: logs.Line) -> bool:
+    # Only on the first node do the global and the local rank agree.
     return line.get("rank") == line.get("local_rank")
 
 

@@ -125,6 +125,7 @@ class AttemptRecord:
     resume_verified: bool | None = None
     """Whether every check has found the restored weights equal to the saved ones; None before the first check."""
     resume_agreed: set[str] = field(default_factory=set)
+    """The other parts of the state, "optimizer" or "data", that a rank has found equal to the save."""
     skipped: list[dict[str, str]] = field(default_factory=list)
     """The `path` and `reason` of each save that the resume has passed over."""
 
@@ -163,9 +164,11 @@ class AttemptRecord:
     """Its deadline, unless the coordinator has ordered the write and keeps the time."""
     write_result: Persisted | None = None
 
+    # Ranks that the script has started itself (spawned.py)
     groups: list[SpawnedGroup] = field(default_factory=list)
     """The process groups that the script has started, until they expire."""
     group_count: int = 0
+    """How many such groups there have been. They are numbered from 1."""
 
     def worker(self, rank: int) -> WorkerRecord:
         """Return the rank's record, which is created on first use."""
@@ -215,11 +218,14 @@ class AttemptRecord:
     def add_member(self, event: MemberJoined, now: float) -> None:
         """Add a process to a group that the script has started. The first member creates the group."""
         script = self.worker(0)
-        if (earlier := self.child(event.pid)) is not None and earlier.alive:  # it has finished with its last group
+        # A process that joins another group has finished with its previous one. There, a child counts as having exited
+        # successfully. The script has no separate record to end, so its previous group is dropped.
+        if (earlier := self.child(event.pid)) is not None and earlier.alive:
             earlier.ended_at = now
             earlier.exit_code = 0
         if event.is_script:
             self.groups = [group for group in self.groups if not group.includes_script]
+
         if event.group > self.group_count:
             self.group_count = event.group
             self.groups.append(SpawnedGroup(event.group, event.rendezvous, event.size, script, last_step(script)))
@@ -234,6 +240,7 @@ class AttemptRecord:
                     child.record_heartbeat(heartbeats[child.rank])
 
     def command_seen(self, number: int, unix: float) -> None:
+        """Note that the script runs an external command, which might kill a member of group `number` on purpose."""
         for group in self.groups:
             if group.number == number:
                 group.record_command(unix)
@@ -242,7 +249,8 @@ class AttemptRecord:
         child = self.child(event.pid)
         if child is None:
             return
-        if child.ended_at is not None:  # only the status is new
+        # An exit may be reported first without its status, and then again with it. Keep the time of the first report.
+        if child.ended_at is not None:
             event = replace(event, unix=child.ended_unix)
         self._record_exit(child, event, child.ended_at or now)
         for group in self.groups:
@@ -482,6 +490,7 @@ class AttemptRecord:
             blocked_s=float(note.get("blocked_s") or 0.0),
         )
         self._take_pruned(note)
+        # After a resume from an older checkpoint, a step whose checkpoint was deleted may be saved again.
         self.pruned = [old for old in self.pruned if old != step]
         self.checkpoints = [*(info for info in self.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
         self._end_save(step)
@@ -542,6 +551,7 @@ class NodeState:
 
         self.standbys_requested = False
         self.standbys_hurried = False
+        """Whether the standbys were told, after a fault, to finish their imports at full speed."""
         self.spare_requested = False
         """Whether standbys were requested for this node as a spare."""
         self.standby_tries = 0
@@ -584,6 +594,7 @@ class NodeState:
         self.alone: Ending | None = None
         """How to stop when the node shuts down without a coordinator."""
         self.released = False
+        """Whether the job is over for this node."""
 
         self.out: list[NodeAction] = []
         """The actions that the current event has caused so far."""
@@ -666,4 +677,5 @@ class NodeState:
             return self.now >= record.failed_at + KILLED_SETTLE_S
         if self.now < record.failed_at + MIN_SETTLE_S:
             return False
+        # `fresh_candidate` is an exception in flight, after which its rank has made no progress.
         return not any(worker.error_report is None and worker.fresh_candidate() for worker in record.living_ranks)

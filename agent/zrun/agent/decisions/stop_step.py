@@ -56,13 +56,14 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
             record.common = CommonAnswer(proposal.sequence, _soonest(workers, proposal.raised), agreed=False)
         return
 
-    before = record.ask
-    if record.common_taken != proposal.sequence or before is None or before.kind != kind:
+    # The control blocks change twice for a proposal: when it is new, and when the coordinator confirms it.
+    written = record.ask
+    if record.common_taken != proposal.sequence or written is None or written.kind != kind:
         record.common_taken = proposal.sequence
         record.ask = StopProposal(kind, record.next_sequence(), proposal.step)
-    elif proposal.confirmed and not before.confirmed:
-        record.ask = replace(before, confirmed=True)
-    if record.ask is not None and record.ask != before:
+    elif proposal.confirmed and not written.confirmed:
+        record.ask = replace(written, confirmed=True)
+    if record.ask is not None and record.ask != written:
         write_request(state, record.ask, within_s, why)
 
     if not answered and record.ask is not None:
@@ -72,19 +73,21 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
 def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
     """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
-    after = advance_proposal(ask, [RankPosition(heartbeat.step, heartbeat.ack_seq) for heartbeat in heartbeats])
-    if after.confirmed:
+    # This returns `ask` confirmed, or moved to a later step, or unchanged while acknowledgements are outstanding.
+    advanced = advance_proposal(ask, [RankPosition(heartbeat.step, heartbeat.ack_seq) for heartbeat in heartbeats])
+    if advanced.confirmed:
         state.record.common = CommonAnswer(sequence, ask.step, agreed=True)
-    elif after != ask:
+    elif advanced != ask:
         state.record.common = CommonAnswer(sequence, _soonest(workers, raised + 1), agreed=False)
 
 
 def _soonest(workers: list[WorkerRecord], raised: int) -> int:
     """Return the earliest step that no rank will reach before the request does.
 
-    `raised` counts the proposals that came too late. Each doubles the margin.
+    `raised` counts the proposals that came too late. Each doubles the margin. With steps of 0.125 s, two fit into
+    TRIP_S. If the foremost rank is in step 100, the result is then 103, and 105 after one late proposal.
     """
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     step_s = max(min((heartbeat.step_s for heartbeat in heartbeats if heartbeat.step_s > 0), default=TRIP_S), 1e-4)
-    ahead = min(int(TRIP_S * 2 ** min(raised, 10) / step_s), MAX_MARGIN)
-    return max(heartbeat.step for heartbeat in heartbeats) + 1 + ahead
+    margin_steps = min(int(TRIP_S * 2 ** min(raised, 10) / step_s), MAX_MARGIN)
+    return max(heartbeat.step for heartbeat in heartbeats) + 1 + margin_steps

@@ -19,8 +19,8 @@ _LEAST_FREE_BYTES: Final = 256 << 20
 class LocalFolder:
     """The directory of one job on one node. `path` is None if the node has no usable local storage.
 
-    Its name depends only on the job, so an agent finds what its predecessor left. While it is in use it is locked,
-    which keeps systemd-tmpfiles from removing it.
+    Its name depends only on the job and on `node_dir`, the node's folder in the run directory. A restarted agent thus
+    finds what its predecessor left. While it is in use it is locked, which keeps systemd-tmpfiles from removing it.
     """
 
     def __init__(self, job: str, node_dir: Path) -> None:
@@ -36,7 +36,10 @@ class LocalFolder:
                 fcntl.flock(self._handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def close(self, node_dir: Path) -> None:
-        """Remove the directory. Output that is still unconverted moves to `node_dir`, or stays if that fails."""
+        """Remove the directory, after moving to `node_dir` the raw output and metrics that are not yet in the logs.
+
+        If a move fails, the directory stays.
+        """
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
@@ -56,6 +59,7 @@ def _is_private(path: Path) -> bool:
 
 
 def _create(path: Path) -> bool:
+    """Create the directory if its file system has room, and return whether it now exists and is private."""
     with contextlib.suppress(OSError):
         if free_bytes(path.parent) >= _LEAST_FREE_BYTES:
             path.mkdir(mode=0o700)

@@ -29,6 +29,7 @@ class Referral:
         self._port = port
         self._listener: socket.socket | None = None
         self._clients: dict[socket.socket, float] = {}
+        """The connections whose request has yet to arrive, each with the time at which it is dropped."""
 
     def poll(self, coordinator: str) -> None:
         """Listen if the port is free, and refer waiting clients to the port in the URL `coordinator`."""

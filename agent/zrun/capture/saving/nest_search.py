@@ -55,6 +55,7 @@ class NestSearch:
         """Return the nest and the frame of its innermost loop, or None if this step is in no loop. Collective."""
         self._check_ranks_step_together()
 
+        # A refusal is not raised at once, because the other ranks would wait for this one in `_agree_on`.
         nest_and_frame = None
         outcome: list[str] | str | None = None
         try:

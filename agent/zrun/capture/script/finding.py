@@ -83,11 +83,14 @@ def _current_call(frame: FrameType) -> tuple[syntax.SourceFile, ast.stmt]:
     if scope is None:
         raise RefusalError(f"{place} calls the training loop from code that is not a plain function of that file")
 
-    call = syntax.statements_at(scope, frame.f_lineno)[-1]
+    call = syntax.statements_at(scope, frame.f_lineno)[-1]  # the innermost statement at this line
+
+    # `[train(epoch) for epoch in range(9)]` is a loop that a restart cannot enter again. Before Python 3.12, it has a
+    # frame of its own, which is refused above. Since then, it shows only in the statement's syntax.
     repeating = (node for node in ast.walk(call) if isinstance(node, _REPEATING))
     calls_inside = (inner for node in repeating for inner in ast.walk(node) if isinstance(inner, ast.Call))
     if sys.version_info >= (3, 12) and any(inner.lineno == frame.f_lineno for inner in calls_inside):
-        raise RefusalError(f"{place} may call the training loop from a comprehension")  # it has no frame of its own
+        raise RefusalError(f"{place} may call the training loop from a comprehension")
     return source, call
 
 
@@ -100,6 +103,8 @@ def _check(nest: Nest, stack: list[FrameType]) -> None:
         if is_import or frames.is_generator_frame(frame):
             place = syntax.describe_line(frame.f_code.co_filename, frame.f_lineno)
             raise RefusalError(f"{place} trains {'during an import' if is_import else 'inside a generator'}")
+
+    # This refuses values that are in no variable, like the result of `evaluate()` in `log(evaluate(), train())`.
     pending.check(nest, stack)
     for number, level in enumerate(nest.levels):
         if problem := _find_obstacle(nest, number, stack[level.depth]):
@@ -109,6 +114,7 @@ def _check(nest: Nest, stack: list[FrameType]) -> None:
 def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     """Return why the loop of level `number` could not be entered again, as the end of a sentence, or None."""
     loop = nest.levels[number].loop
+    # zrun goes by line numbers to tell whether the script is in a loop's header or in its body.
     if loop.body[0].lineno in syntax.header_lines(loop):
         return "has its body on the line of its header"
     if not isinstance(loop, ast.For):
@@ -119,9 +125,9 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     header = nest.headers[number]
     assigned = syntax.stored_names(loop.body)
     targets = syntax.stored_names([loop.target])
-    is_outer = number + 1 < len(nest.levels)
+    encloses_step_loop = number + 1 < len(nest.levels)
     # A restart recognizes the saved iteration by the loop's variables, so they must keep the header's values.
-    if is_outer and (reused := targets & assigned):
+    if encloses_step_loop and (reused := targets & assigned):
         return f"assigns its own variable {min(reused)} again"
 
     stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
@@ -130,7 +136,9 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     if number > 0 and changed:
         return f"changes {min(changed)}, on which its header depends"
 
-    if is_outer and header.generators and header.calls.isdisjoint({"enumerate", "zip"}):
+    # `header.generators` are the script's own generator functions, as in `for lr in schedule():`. Nothing counts the
+    # iterations of such a loop, unless enumerate() or zip() adds a counter.
+    if encloses_step_loop and header.generators and header.calls.isdisjoint({"enumerate", "zip"}):
         return f"draws from {min(header.generators)}(); assign that to a variable, and use enumerate()"
     return header.obstacle(is_outermost=number == 0)
 

@@ -106,6 +106,8 @@ class Nest:
 
         It is then inside the outermost loop, at a line before the step loop or before a call that leads there.
         """
+        # Follow the stack from the outside, along the calls that lead to the step loop. The first frame that is at
+        # another statement decides: before the expected one, the epoch's steps are yet to come.
         statements = [*(call for _, call in self.calls), self.levels[-1].loop]
         for frame, statement in zip(self.own.frames(innermost), statements, strict=False):
             if not statement.lineno <= frame.f_lineno <= syntax.last_line(statement):
@@ -137,15 +139,17 @@ class Nest:
             # A function may be named like a module or another function, but each scope needs a name of its own.
             while name in sys.modules.keys() - {"__main__"} or any(name == scope.name for scope in scopes):
                 name += "()"
-            # The variables that the loops assign. In a function that they call, those are all.
-            late = frozenset(variables) if depth > self.levels[0].depth else self._assigned(depth)
-            scopes.append(Scope(name, variables, partial(frames.assign, frame), late))
+
+            # A restarted script may lack the variables that the loops assign, so the scope lists them. In a function
+            # that is called from inside the outermost loop, that applies to every variable.
+            assigned_by_loops = frozenset(variables) if depth > self.levels[0].depth else self._assigned(depth)
+            scopes.append(Scope(name, variables, partial(frames.assign, frame), assigned_by_loops))
 
         for name in self.own.modules():
             members = vars(sys.modules[name])
             variables = {key: member for key, member in members.items() if not frames.is_special(key)}
-            plain = {key: member for key, member in variables.items() if not isinstance(member, ModuleType)}
-            scopes.append(Scope(name, plain, members.update))
+            non_modules = {key: member for key, member in variables.items() if not isinstance(member, ModuleType)}
+            scopes.append(Scope(name, non_modules, members.update))
         return scopes
 
     @functools.cache  # noqa: B019 - a process has one nest

@@ -38,7 +38,7 @@ def encode(value: Any) -> Any:
     kind = type(value)
     if kind in PLAIN:
         return MISSING if kind is str and len(value) > MAX_TEXT else value
-    if kind in {list, dict}:
+    if kind in {list, dict}:  # a shortcut for the most common values that are no atoms
         return MISSING
     if kind is torch.Size or (kind in {tuple, frozenset} and len(value) <= _MAX_TUPLE):
         items = [encode(item) for item in value]

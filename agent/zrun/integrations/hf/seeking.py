@@ -48,9 +48,10 @@ class BatchSeek:
         self._resizer = resizer
         self._kept_position: dict[str, Any] | None = None
         self._awaited_function: str | None = None
-        """The function with which a resumed Trainer finds its place in the data, until the loop has called it.
+        """The name of the function that Trainer's own loop would call next to resume. None once it has been called.
 
-        A subclass's loop that never calls it has found its place in a way that zrun does not know.
+        If it is still set at the first read, a subclass has replaced that loop. zrun then cannot know whether the
+        batches have been skipped already, and skips none.
         """
 
     # 1. Before the training, in a resume from zrun's state
@@ -67,10 +68,12 @@ class BatchSeek:
         if self._resizer.is_resized:
             batches = self._resizer.position.batches
             self._move_reader(batches)
+        # Until Trainer enters the resumed epoch, `position.epoch` is the one before it.
         resumed_epoch = position.epoch + 1
         position.reader.prepare(resumed_epoch)  # restores the loader's workers, datasets and own generators
 
-        # Trainer's count may exceed the saved one, if a stream has ended within the last step's accumulation.
+        # The saved position `applies` if the data is batched as before, or if the Resizer could convert it.
+        # Trainer's count is in whole steps, so it exceeds the saved one if a stream has ended in the middle of a step.
         if position.applies(saved) and position.batches_to_skip >= batches > 0:
             self._take_over_skipping()
         else:
@@ -88,7 +91,7 @@ class BatchSeek:
             self.patches.around("skip_first_batches", self._skip_nothing, on=namespace)
 
     def _leave_skipping_to_trainer(self, saved: Saved) -> None:
-        # With nothing to skip, a loop like Trainer's still loads its generators.
+        # With nothing to skip, Trainer does not call `skip_first_batches`. Its loop is then recognized by this call.
         self._awaited_function = None if self._position.batches_to_skip else "_load_rng_state"
         self._position.reader.forget()  # its `seek` and `replay` then do nothing
 
@@ -106,7 +109,10 @@ class BatchSeek:
     # Or in a resume from Trainer's checkpoint
 
     def prepare_from_checkpoint(self, kept: dict[str, Any] | None) -> None:
-        """Take the skipping over if zrun has `kept` the epoch and the reader's state, or if it follows a stream."""
+        """Take the skipping over if zrun has recorded the checkpoint's position, or if the loader is a stream.
+
+        `kept` is that record: the "epoch" and the state of the "reader" when Trainer wrote the checkpoint.
+        """
         position = self._position
         reader = position.reader
         resumed_epoch = position.epoch + 1
@@ -121,7 +127,8 @@ class BatchSeek:
             self._kept_position = kept["reader"]
             self._take_over_skipping()
         elif reader.cursor.is_used and is_stream(self._trainer.callback_handler.train_dataloader):
-            # The reader's cursor follows this stream. Trainer would skip in silence, and in a copy of the loader.
+            # Trainer would reread the stream without showing any progress. It would also use a copy of the loader,
+            # whereas the reader's cursor, which records the stream's position for later saves, follows the original.
             self.target = _SeekTarget.BATCH_COUNT
             self._take_over_skipping()
 
@@ -142,7 +149,7 @@ class BatchSeek:
             self._kept_position = None
             if self._resizer.is_resized:
                 self._move_reader(self._position.batches_to_skip)
-            reader.prepare(self._position.epoch)
+            reader.prepare(self._position.epoch)  # by now, this is the resumed epoch
             reader.begin_epoch()
         return dataloader
 

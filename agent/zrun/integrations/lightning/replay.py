@@ -40,6 +40,7 @@ class ReplayTarget:
     legacy_loader_states: dict[str, Any] | None
     """Releases up to 0.5.0 saved the states of the "loaders", and the batches that the fetcher had read "ahead"."""
     moved_to: int | None = None
+    """The number of batches to skip instead of the saved number, after `move_to`."""
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> "ReplayTarget":

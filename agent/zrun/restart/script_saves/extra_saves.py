@@ -40,10 +40,11 @@ class _Record(NamedTuple):
     path: str
     step: int
     series: str | None
-    """The saves of one training. It keeps all that the user has `requested`, and the newest of the others."""
+    """Names the training that it belongs to. Only a newer checkpoint of the same series can replace it."""
     requested: bool
+    """Whether the user has asked for this save. A newer checkpoint then does not replace it."""
     stamp: list[Any] | None
-    """The name, size and time of its largest file. A remote save and another rank's have none."""
+    """The name, size and time of its largest file, by which it is recognized. None if remote or another rank's."""
     facts: dict[str, Any]
     """Whatever the program's adapter wants to remember."""
     files: Inventory | None
@@ -71,6 +72,7 @@ class _Record(NamedTuple):
         return {WHOLE: [size, modified_ns]} if largest_file == WHOLE else None
 
     def fits_stamp(self) -> bool:
+        """Return whether this save still seems to be at its path. It looks at one file at most."""
         if self.stamp is None:
             return is_remote(self.path) or os.path.lexists(self.path)
         largest_file, size, modified_ns = self.stamp
@@ -99,11 +101,11 @@ class ExtraSaves:
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
         self.training = ""
-        """Names the series, if the training is known. Otherwise each folder is one."""
+        """The `series` of new records. While it is empty, a save's parent folder is used instead."""
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
         self.file_listeners: list[Callable[[FileEvent], object]] = []
-        """The listeners of the tracker, if there is one. A `Shield` joins them during a save."""
+        """The tracker's listeners, kept here so that a save adapter can follow the file operations of its save."""
         self.deleted: set[Path] = set()
         """The extra saves that this process has deleted."""
 
@@ -125,9 +127,10 @@ class ExtraSaves:
                 self.rank.warn(f"zrun could not clear up {scratch}, which an extra save may have left: {error}")
 
     def _clear(self, scratch: Path) -> None:
-        """Remove a hidden folder, and the partial save that it may point to.
+        """Remove a hidden folder that an earlier attempt has left, and any incomplete save that it describes.
 
-        Every rank looks for that save, because its script may be the first to list the checkpoints.
+        Where folders cannot be renamed, a save is moved or deleted file by file, and a hidden folder lists its files
+        meanwhile. Every rank removes such a save, because any rank's script may be the first to look for checkpoints.
         """
         if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
             self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
@@ -194,7 +197,7 @@ class ExtraSaves:
         self._enter(record)
 
     def record_follow_up(self, path: Path) -> None:
-        """Add what the program's callbacks and zrun's seal have written into the save that was just recorded."""
+        """Update the record of a save, after the program's callbacks or zrun have added files to it."""
         name = name_of(path)
         record = self._newest_at(name)
         with suppress(OSError), self.untracked():
@@ -218,7 +221,7 @@ class ExtraSaves:
     def superseded_by(self, path: str | Path, step: int) -> list[str]:
         """Return the extra saves that are needless once the checkpoint at `path` is complete.
 
-        Its `step` matters, because the program may be repeating steps after a restart.
+        The newest checkpoint need not have the highest `step`, because a restarted program may be repeating steps.
         """
         newer = name_of(path)
         series = self._series_of(newer)
@@ -262,9 +265,10 @@ class ExtraSaves:
             self.rank.say(f"{name} is outdated but not deleted, because {reason}")
 
     def _delete_remote(self, url: str, delete: Callable[[str], object] | None) -> bool:
-        """Return whether it is gone. Not every program can delete there."""
+        """Delete a remote save with the program's function, if it has one. Return whether the save is gone."""
         if delete is not None:
             delete(url)
+        # Forget it either way. A remote save has no stamp, so its record would otherwise match forever.
         self._records[:] = [record for record in self._records if record.path != url]
         return _is_empty_prefix(url)
 

@@ -1,4 +1,8 @@
-"""Describes a resume from a checkpoint of the script or its framework, for the verifier to check."""
+"""Describes a resume from a checkpoint of the script or its framework, for the verifier to check.
+
+At each save, a rank records a `Reference`, which has samples of its weights and other state. After a resume, the
+verifier compares the loaded state with that reference, and the next steps with those that followed the save.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -8,7 +12,7 @@ from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.references import Reference
 
 Reload = Callable[[Any], Mapping[str, Any]]
-"""Reads a checkpoint's tensors in another way than the script did. Takes the model, and returns them by its names."""
+"""Reads a checkpoint independently of the script. It takes the model, and returns the tensors by parameter name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,17 +22,20 @@ class Resume:
     source: str
     """The checkpoint, as messages name it."""
     candidates: Mapping[SaveId, Reference]
-    """Newest first. A script may read several checkpoints, and the weights have to match one."""
+    """The references of the saves that the script has read, newest first. The weights have to match one of them."""
     by_zrun: bool = False
-    """zrun has started it unasked, so it ends the job if the weights differ."""
+    """Whether zrun has caused the resume, and not the script. If the weights then differ, zrun ends the job."""
     reload: Reload | None = None
-    """Called only if the weights differ."""
+    """Reads the checkpoint again, to repair weights that differ from the reference."""
     shared: bool = False
     """All ranks see the same references, so they can repair weights and continue the step count alike."""
     after_warm_up: bool = False
     """The script had taken steps before it loaded the checkpoint."""
     of_later_training: bool = False
-    """The script has several trainings, so the records of the next steps may be those of another one."""
+    """Whether the script trains several times, and has resumed a training after its first.
+
+    The next steps are then not compared, because the recorded ones may belong to another of its trainings.
+    """
 
 
 class ResumeFinder(Protocol):

@@ -65,6 +65,7 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
     if not depth or not hasattr(type(loader), "__iter__"):
         return []
 
+    # A wrapper may also hold its loader's streamed dataset, which must not count as a second loader.
     held = {
         id(member): member
         for member in getattr(loader, "__dict__", {}).values()
@@ -155,6 +156,7 @@ class IndexedPass:
         self._look_ahead.begin_read()
         delivery_hook = None
         if self._wrapper_name:
+            # `require` returns a `Patches` for this hook feature, and raises UsageError if the feature is off.
             delivery_hook = require("session-loader")
             delivery_hook.around("_BaseDataLoaderIter.__next__", self._deliver)
         try:
@@ -241,9 +243,10 @@ class IndexedPass:
         """
         plan = self._plan
         length = length_of(self._sampler)
-        # Asking for more than the length shows whether the sampler really ends there.
+        # For a sampler of 1000 batches, ask for 1064. Getting fewer than that proves that the whole order is drawn.
         limit = _CHUNK + (length if length is not None and length <= _MAX_DRAWN_BATCHES else 0)
-        order = (list(indices) if type(indices) is list else indices for indices in order)  # a list may be reused
+        # Copy each list, because a batch sampler may refill the same one for its next batch.
+        order = (list(indices) if type(indices) is list else indices for indices in order)
         drawn = deque(islice(order, limit))
         plan.on_order(len(drawn) < limit)
 

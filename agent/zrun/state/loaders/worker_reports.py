@@ -1,4 +1,7 @@
-"""Makes a DataLoader worker report its generators with each batch, and lets the rank set them.
+"""Makes a DataLoader worker report the states of its random generators with each batch, and lets the rank set them.
+
+A resume needs those states, because skipping batches does not advance a worker's generators, and rereading the epoch
+could take hours. Asking the workers only at a snapshot would make it wait, and they have read ahead by then.
 
 `serve` runs torch's own worker loop between stand-ins for its two queues. It is the target of the worker's process, so
 it works with every start method.
@@ -9,9 +12,6 @@ always do, and a batch that raises has a report too.
 
 The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches. A
 `TakeState`, which asks for the state_dict() of a streamed dataset, goes the same way.
-
-Skipping batches does not advance a worker's generators, and rereading the epoch could take hours. Asking the workers at
-a snapshot would make it wait, and they have read ahead by then.
 """
 
 import time
@@ -58,11 +58,15 @@ class Restore:
 
     states: States
     drawn: frozenset[str]
-    """The names of the generators that are known to matter."""
+    """The names of the generators from which the workers had drawn numbers. It is a problem if one is missing."""
     probe: list[Any]
-    """At most one request. If a `drawn` generator does not exist yet, this is loaded and dropped to create it."""
+    """The indices of at most one batch. A dataset may create a generator only when it loads its first sample. If a
+    `drawn` generator does not exist yet, the worker therefore loads and drops this batch before it sets the states.
+    """
     pending: list[Any]
-    """The requests that are loaded and dropped afterwards, because the saved worker had yet to answer them."""
+    """The indices of the batches that the worker had been asked for, but had not answered when `states` were saved.
+    It loads and drops them after setting the states, which advances the generators past them.
+    """
 
 
 class Setup(NamedTuple):
@@ -138,6 +142,7 @@ class _ReportingWorker:
         self._states: States | None = None
         """As of the last answer. None until the next request, at the start and after a Restore."""
         self._initial: States | None = None
+        """The states to send as `initial` in the next report."""
         self._answered = 0
 
         self._restore_steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
@@ -193,9 +198,9 @@ class _ReportingWorker:
             if raised and self._dropped_error is None:
                 self._dropped_error = batch
             return
-        if isinstance(number, int):
-            # torch raises an error of worker_init_fn only for the first request, and UnboundLocalError afterwards.
-            # If the first answer was dropped, send its error now.
+        if isinstance(number, int):  # this answers a request for a batch, and not the start of a pass
+            # If worker_init_fn has failed, torch answers the first request with that error, and later ones with a
+            # misleading UnboundLocalError. If the first answer was dropped above, send the real error now.
             if raised and self._dropped_error is not None and batch.exc_type is UnboundLocalError:
                 batch = self._dropped_error
             self._dropped_error = None
@@ -238,6 +243,7 @@ class _ReportingWorker:
 
     def _take_stream_state(self) -> TakenState:
         assert self._data is not None
+        # A stream's state includes the generators that have been drawn from, in this worker or in the one it resumes.
         self._data.drawn |= self._drawn_before_restore
         return self._data.take_state(self._read_generators())
 

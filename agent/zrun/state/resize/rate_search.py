@@ -16,7 +16,8 @@ _RATE_TOLERANCE: Final = 0.05
 def find_point(rate_at: Callable[[int], float], rate: float, counts: range, target: int) -> float | None:
     """Return how far after `counts.start` the schedule has `rate`, or None. Of several, take the nearest to `target`.
 
-    `rate_at` is called for the `counts` in rising order.
+    `counts` are the step counts to search, and `rate_at` is called for them in rising order. If they begin at 100, and
+    the rate lies halfway between those of steps 102 and 103, the result is 2.5.
     """
     rates = collect_rates(map(rate_at, counts))
     preferred = target - counts.start
@@ -44,9 +45,16 @@ def counts_to_search(old_point: float, target: int, end: int | None) -> range:
     """Return the counts at which the new schedule may have the saved rate, with a margin for rounding.
 
     The rate was saved at `old_point`. The same share of the new schedule, which has `end` steps, is done at `target`.
+
+    Say that a schedule of 1000 steps was saved at step 900, and the batch has doubled, so that `end` is 500. Where the
+    saved rate is now depends on how the script defines its schedule. The range covers all three cases:
+
+        by steps since the start, like a fixed warm-up       900, which is `old_point`
+        by the share of the training, like a cosine          450, which is `target`
+        by steps until the end, like a fixed final decay     400, with 100 steps left as before
     """
     points = [old_point, target]
-    if end is not None and 2 * target > end:  # a final decay of fixed length has as many steps left as before
+    if end is not None and 2 * target > end:  # a final decay is looked for only in the schedule's second half
         old_steps_left = (end - target) * old_point / target
         points.append(max(end / 2, end - old_steps_left))
     first = math.floor(min(points)) - ROUNDING_STEPS

@@ -46,7 +46,7 @@ class GroupReporter:
             timeouts = self.timeouts.of(group)
             if self._reported.get(name) != timeouts:
                 self._reported[name] = timeouts
-                code = zlib.crc32(name.encode())
+                code = zlib.crc32(name.encode())  # the number by which the heartbeat block refers to this group
                 actual_s, under_torchrun_s = timeouts
                 has_all_ranks = group.size() == self._rank.world_size
                 self._rank.note(

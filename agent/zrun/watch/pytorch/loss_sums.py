@@ -4,7 +4,7 @@ The metric's name says where it is from:
 
     backward_loss           The first update of a step.
     backward_loss_2, ...    Further updates of the step that have backward passes of their own, as in a GAN.
-    scaled_backward_loss    A loss scaler is in use, and the scalar is not directly its result. It may have overflowed.
+    scaled_backward_loss    A loss scaler is in use and zrun has not seen the unscaled loss, so this includes the scale.
 """
 
 import math
@@ -18,7 +18,14 @@ SCALED_LOSS: Final = f"scaled_{BACKWARD_LOSS}"
 
 
 class LossSums:
-    """Receives the losses in order, with an *end mark* after those of each update. It may be some steps behind."""
+    """Receives the losses in order, once the device has computed them, which may be some steps later.
+
+    An *end mark* follows the losses of each update. Only the mark carries the step:
+
+        deliver(0, {"backward_loss": 0.4})
+        deliver(0, {"backward_loss": 0.3})
+        deliver(7, {})                        records 0.7 for step 7
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._recorder = recorder_of(rank)
@@ -34,7 +41,9 @@ class LossSums:
             self._sum_is_scaled |= SCALED_LOSS in values
             return
 
+        # A scaler routinely overflows and then lowers its scale, so an infinite scaled loss is no sign of divergence.
         may_have_overflowed = self._sum_is_scaled and math.isinf(self._sum)
+        # A mark has step 0 if its update came before the first counted step.
         if step and not may_have_overflowed:
             self._record(step, SCALED_LOSS if self._sum_is_scaled else BACKWARD_LOSS, self._sum)
         self._sum = 0.0
@@ -50,4 +59,4 @@ class LossSums:
 
         values = {name: value}
         self._recorder.record_later(step, values)
-        self._recorder.watch(step, values)
+        self._recorder.watch(step, values)  # looks for a loss that is not finite

@@ -40,7 +40,7 @@ class ReceivedBatches:
         """What an error report says about the step's samples."""
         self._micro_batch_count = 0
         self._new_pass = ""
-        """The latest pass, until the script trains on it."""
+        """The name of the latest pass. It is cleared at that pass's first training batch, which begins an epoch."""
         self._pass_count = 0
         self._computed: object = None
         """The result of `computed` when the current batch began. None if no further batch may join that one."""
@@ -49,7 +49,7 @@ class ReceivedBatches:
     def dropping(self) -> Iterator[None]:
         """Have the batches that the block reads ignored, by collecting them in a list that is thrown away.
 
-        It is for reads that bypass the script's wrappers, and so say nothing about how far those read ahead.
+        zrun uses it when it reads a loader itself, to bring a resumed stream back to its saved position.
         """
         self.diverted = []
         try:
@@ -68,7 +68,7 @@ class ReceivedBatches:
         return self._new_pass
 
     def computed(self) -> object:
-        """Return a value that changes with each computation: the counts of autograd's nodes and of the updates."""
+        """Return the counts of autograd's nodes and of the updates. If both are as before, nothing was computed."""
         return torch.autograd._get_sequence_nr(), self._optimizers.calls  # type: ignore[attr-defined]  # noqa: SLF001
 
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
@@ -110,7 +110,8 @@ class ReceivedBatches:
         if rank.heartbeat is None:
             return
 
-        step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
+        # The batch is for the step after the last completed one. The two counters differ only in a resume's first step.
+        step = max(rank.heartbeat.completed(), self._training.step) + 1
         if training:
             if pass_name == self._new_pass:
                 self._new_pass = ""
@@ -119,6 +120,8 @@ class ReceivedBatches:
 
         if rank.batch_record is None:
             return
+        # A streamed batch gets an entry with its place in the stream. A training batch gets one with its step, and with
+        # the two `parts` of a combined id, so that the id can be traced back to its micro-batches.
         if batch.stream is not None:
             rank.batch_record.write(batch.name, stream=batch.stream)
         if training:

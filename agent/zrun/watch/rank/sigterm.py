@@ -59,7 +59,8 @@ class SigtermHandler(SignalPipe):
     """Turns a SIGTERM into a request for preemption, or ends the rank if the agent has ordered that.
 
     Python's handlers do not run during a collective, so two threads see the signal: the main one in `handle`, and the
-    watcher in `look`, through a pipe. Create and arm it in the main thread, before the script runs.
+    watcher thread in `look`. For that, Python writes each signal's number to `_inlet`, the write end of the base
+    class's pipe. Create and arm it in the main thread, before the script runs.
     """
 
     def __init__(self, rank: RankContext, workers: Workers) -> None:
@@ -82,7 +83,8 @@ class SigtermHandler(SignalPipe):
         """The Python handler: runs in the main thread as soon as that is not inside native code."""
         if _passed_to_launch(self._rank):
             return
-        # A script's handler asks for the default action by reinstalling this method and repeating the signal.
+        # A script's handler often ends by restoring the previous handler and sending the signal again, in order to die
+        # of it. That previous handler is this method, so after a hand-over it has to end the rank.
         must_end = end_ordered(self._rank) or (handed_over(self._rank) and self._is_installed())
         if not must_end:
             _ask_preemption(self._rank)
@@ -170,7 +172,8 @@ def hold_handler(rank: RankContext) -> None:
         current = _signal.getsignal(number)
         if not callable(current) or _is_ours(current):
             continue
-        if number != signal.SIGTERM and number not in rank.part(HeldWarnings).numbers:  # it is no task of srun
+        # Slurm sends warnings only to the tasks of srun. In any other rank, `numbers` is empty.
+        if number != signal.SIGTERM and number not in rank.part(HeldWarnings).numbers:
             continue
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
@@ -185,13 +188,14 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        # The flag says that zrun can save for this rank.
+        # STOPS_AT_STEP says that zrun can save for this rank at the end of a step.
         will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or end_ordered(rank))
         if not will_save or _left_the_loop(rank):
             self._handler(number, frame)
         elif number == signal.SIGTERM:
             _ask_preemption(rank)
         elif not rank.part(HeldWarnings).hold(number):
+            # This warning was held before and has been sent again, because no stop followed it.
             self._handler(number, frame)
 
 

@@ -6,6 +6,8 @@ has a session of its own, because callers kill their launcher soon after a signa
 Take `zrun bash train.sh`, whose script calls torchrun. The *host* is zrun's process that runs this command, the
 *caller* is bash, and the torchrun process is the stand-in. Host and stand-in share a CommandFolder. Its files list the
 running launches, and `ended()` gives an exit status once the whole command must end, as after a preemption.
+
+A Python program that the command runs without any launcher can be taken over in the same way. It is called a *stage*.
 """
 
 import json
@@ -52,7 +54,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     if env.get("SLURM_STEP_ID") != context.slurm_step:  # its other tasks cannot see the folder
         _decline(launch, "it is a task of another srun; put zrun after srun")
         return None
-    # The command runs in several ranks of this node. Only the first may launch, and the others end with status 0.
+    # If the command itself runs in several ranks of this node, only the first copy launches. The others end with 0.
     if context.is_spare_copy:
         folder.end(0)
     if folder.ended() is not None:
@@ -65,6 +67,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request_file)]
+        # A stage keeps the file descriptors that its caller has passed to it.
         process = subprocess.Popen(command, env=takeover_env, start_new_session=True, close_fds=not launch.is_stage)
     except OSError as error:
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
@@ -83,7 +86,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
 
     if request_file.exists():  # the takeover process removes it once it has accepted the launch
         return None
-    # A stage is a whole program that runs as a job, without a launcher, so it keeps its own status.
+    # A stage has no launcher, so its caller expects the program's own exit status.
     return _LAUNCHER_FAILED if status and not launch.is_stage else status
 
 
@@ -101,7 +104,9 @@ def _write_request(
 def _takeover_environment(context: CommandContext, launch_env: Mapping[str, str]) -> dict[str, str]:
     """Return the launch's variables, with PYTHONPATH and the like as zrun had them before the command changed them."""
     merged_env = env.without_own(launch_env) | context.own_variables
+    # In `own_variables`, None stands for a variable that was not set.
     takeover_env = {name: value for name, value in merged_env.items() if value is not None}
+    # If a script is started again as a job, INHERITED has the variables that it had set, which its ranks need.
     return takeover_env | env.select((env.INHERITED,))
 
 
@@ -169,7 +174,8 @@ def _await_end(folder: CommandFolder) -> NoReturn:
     """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
     context = folder.context()
     caller_pid = os.getppid()
-    # A host that is a job's rank runs the command in its own process. Any other host runs it as its child.
+    # In `zrun torchrun ...`, this process is the whole command, and the host is its parent. If the command runs as a
+    # job's rank (`context.job`), the host runs it in its own process instead.
     is_the_command = context.host_pid == (os.getpid() if context.job else caller_pid)
 
     received_signals: list[int] = []
@@ -184,16 +190,16 @@ def _await_end(folder: CommandFolder) -> NoReturn:
 
 
 def _await_hosts_script(context: CommandContext, received_signals: list[int]) -> None:
-    """Wait for the signal which shows that the script in the host's own process is unwinding."""
+    """Wait for a caller that is a Python script in the host's own process, until it has exited or is unwinding."""
     while _both_live(context.host_pid, context.host_pid):
-        # In any but a node's first rank, the host exits without unwinding.
+        # The host signals this process once the script unwinds. A spare copy's host exits without unwinding.
         if received_signals and not context.is_spare_copy:
             return
         time.sleep(_POLL_S)
 
 
 def _await_or_kill_caller(folder: CommandFolder, caller_pid: int, host_pid: int) -> None:
-    """Give the caller until _CALLER_ENDS_S after the command's last launch."""
+    """Wait for the caller to exit. Kill it if it still lives _CALLER_ENDS_S after the last launch has ended."""
     deadline = time.monotonic() + _CALLER_ENDS_S
     while _both_live(caller_pid, host_pid):
         if folder.running():

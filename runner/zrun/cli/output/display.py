@@ -14,17 +14,22 @@ from zrun.cli.output.rank_output import RankLines
 from zrun.formats.logs.files import Line, full_text
 
 _RANK_WARNING: Final = "zrun: warning: "
-"""Starts a line of a rank's log that also arrives in the job's status."""
+"""Starts a warning in a rank's log. The job's status has the same warning, and only one of the two is shown."""
 
 
 def notice_key(text: str) -> str:
-    """Equal warnings of several ranks are one notice. Each rank's log has its own."""
+    """Return the text without its rank number, so that equal warnings of several ranks are shown once."""
     return re.sub(r"^warning: rank \d+:? ", "warning: ", text)
 
 
 @dataclass(slots=True)
 class Display:
-    """Shows the ranks' logs with a prefix, unless a console process passes their streams through."""
+    """Prints zrun's messages and the ranks' output, which reaches the terminal in one of two ways.
+
+    Either this class reads `lines` from the ranks' logs, and prints each with its rank as a prefix. Or a separate
+    console process, `streams`, copies the ranks' stdout and stderr to the terminal, once it is `attached` to them.
+    zrun's messages then go through that process too, so that they keep their place among the ranks' lines.
+    """
 
     lines: RankLines | None = None
     streams: Passthrough | None = None
@@ -63,11 +68,12 @@ class Display:
             return
 
         text = console.render_rank_line(rank, message)
+        # A partial line is an update of a progress bar, such as tqdm's. On a terminal, it is redrawn in place.
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return
         if self.data_on_stdout or (self.streams is not None and self.streams.attached):
             self.say(text, style)
             return
         self.progress.clear()
-        with contextlib.suppress(OSError):  # the terminal hung up; HUP follows
+        with contextlib.suppress(OSError):  # the terminal has closed, and SIGHUP will follow
             console.put(console.paint(text, style, sys.stdout) if style else text)

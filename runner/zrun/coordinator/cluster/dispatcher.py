@@ -18,6 +18,12 @@ class Dispatcher:
 
     Nothing is queued for a disconnected node: it gets its latest order when it reports again. A job's *config* has its
     job file, environment and secrets, and precedes the first order for that job on each connection.
+
+    A connection is a `Link`, which has three sets of job ids:
+
+        configured           the job's config has been sent on this connection
+        secrets_held         the agent had the job's secrets in memory when it connected
+        requested_secrets    the coordinator has asked the agent to send those secrets back
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -32,7 +38,7 @@ class Dispatcher:
         self._state.book.acked(node, self._state.clock.now())
 
     def send_order(self, node: str) -> None:
-        """Send the latest order, if the agent incarnation that it targets is connected."""
+        """Send the node's latest order, if the agent process for which it was made is connected."""
         link = self._state.links.get(node)
         node_entry = self._state.table.nodes.get(node)
         if link is None or node_entry is None or not node_entry.serial:
@@ -45,6 +51,7 @@ class Dispatcher:
 
         lease = min((job.spec.restart.lease_s for job in jobs), default=Restart().lease_s)
         configs = [self._state.environments.config(job) for job in jobs if job.id not in link.configured]
+        # If no agent is about to supply a job's missing secrets, its config goes out without them.
         for job in jobs:
             if job.missing_secrets and job.id not in link.configured | link.secrets_held:
                 why = f"{', '.join(job.missing_secrets)}: passed at submission and never stored on disk"

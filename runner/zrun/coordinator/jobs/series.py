@@ -113,7 +113,7 @@ class Series:
         return _round((last_step - first_step) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
 
     def add_reported(self, now: float, data: ChartData) -> None:
-        """Add the chart data that an agent has sent. `now` is machine time."""
+        """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
         self._sent_attempt = max(self._sent_attempt, data.attempt)
         self._omitted |= data.omitted
         if data.loss is not None:
@@ -144,10 +144,10 @@ class Series:
         self._sampled_step = (attempt, row.step)
 
         values = {}
-        if attempt > self._sent_attempt:
+        if attempt > self._sent_attempt:  # no agent has sent chart data for this attempt, so use `metrics`
             numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
             values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
-            for name in filter(loss_priority, numbers):
+            for name in filter(loss_priority, numbers):  # the priority is 0 for a metric that is no loss
                 self._take_loss(attempt, LastLoss(row.step, name, numbers[name]))
 
         if row.step_s:
@@ -161,7 +161,7 @@ class Series:
         """Update the time spent on saves. Call after `sample`, with the time accounts of the same report."""
         before = self.saves.seconds
         self.saves.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
-        if self.saves.seconds is not before:
+        if self.saves.seconds is not before:  # `look` replaces the dict whenever a value changes
             self._touch()
 
     def _mark(self, now: float, step: int) -> None:
@@ -281,7 +281,8 @@ class Series:
             self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
             loss = _stored_loss(stored)
             newest = steps.newest()
-            saving = stored.get("saving_by_attempt", {0: stored["saving_s"]})  # up to 0.6.0, of no known attempt
+            # Releases up to 0.6.0 stored only the total. It goes under attempt 0, which stands for an unknown one.
+            saving = stored.get("saving_by_attempt", {0: stored["saving_s"]})
             saves = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving.items()})
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))

@@ -10,9 +10,11 @@ The launch asks for training, so nothing that the previous one left half done ma
 An attempt that was training may have survived. If its agents report it, it continues as if nothing had happened.
 A coordinator that restarts within a launch sends no such notice, and completes whatever it had begun.
 
-`handle_relaunch` takes the notice. It lists the attempt's nodes in `missing_since_launch`, which each leaves with its
-agent's next report, and marks an attempt that was no longer training as `superseded`. end.py later passes each restart
-decision through `restart_for_launch`. Before policy V5, the nodes were listed, but none of the four rules applied.
+`handle_relaunch` takes the notice, and records in two ways that the attempt belongs to the previous launch. Its nodes
+stay in `missing_since_launch` until their agents report again, and it is `superseded` if it was no longer training.
+end.py later passes each restart decision through `restart_for_launch`, which reads both.
+
+Jobs under a policy before V5 follow none of the four rules, so that their journals replay as they were written.
 """
 
 from dataclasses import replace
@@ -40,6 +42,7 @@ def handle_relaunch(context: EventContext) -> None:
     if job.policy < Policy.V5:
         return
 
+    # Forget the deadlines of the previous launch's preemption, and any write of a snapshot that it had ordered.
     for node in job.nodes.values():
         node.leaving_in_s = None  # a node that is still leaving says so in its next report
     job.gone_by = None
@@ -50,12 +53,15 @@ def handle_relaunch(context: EventContext) -> None:
     attempt.superseded = True
     context.cancel_timers(BACKOFF, NODE_CHECK, SHORTAGE)
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
+        # RENEWING lets the ranks save and stop as requested, but then begins another attempt.
         attempt.fatal_risk = None  # if it still holds, the next attempt reports it
         job.spent = BudgetUsage()  # as at a resume, had the stop been completed
         why = f"a new launch during a stop ({job.pending_stop.why})"
         job.pending_stop = replace(job.pending_stop, why=why)
         context.transition(Stage.RENEWING, why)
     elif job.stage is Stage.PERSISTING and job.persisting is not None:
+        # The job was only waiting for its snapshot to be written before it ended in `persisting.stage`. Cancel that
+        # end, and reset what a resume of the ended job would reset.
         if job.persisting.stage is Stage.FAILED:
             job.attempt_after_fix = job.attempt + 1
         attempt.fatal_risk = None
@@ -76,5 +82,7 @@ def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> 
         return decision
     if decision.restart:
         return replace(decision, reason=_RESTARTING, backoff_s=0.0) if decision.backoff_s else decision
+
     job.spent = BudgetUsage()
+    # A `free` restart counts against no limit. `lift` keeps the decision's list of data to stop skipping.
     return Decision(restart=True, reason=_RESTARTING, lift=decision.lift, free=True)

@@ -25,7 +25,7 @@ _FATAL = {
 
 
 def handle_protection(context: EventContext, event: ProtectionReported) -> None:
-    """Record how the attempt is saved. A loop that zrun has refused to resume may be saved again from its start."""
+    """Record the ranks' report of who saves the attempt's training: zrun, the program, or nobody."""
     if (attempt := context.job.find_attempt(event.attempt)) is not None:
         attempt.protection = event.protection
         attempt.state_refused &= event.protection.saver != "zrun"
@@ -34,10 +34,12 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
 def handle_risk(context: EventContext, event: RiskReported) -> None:
     """Record a risk, and end the job if it is fatal.
 
-    The rank's ResumeRiskError is not enough for that: a script can catch it, and at exit it changes nothing.
+    The rank raises ResumeRiskError for a fatal risk too. That alone may not end the job, because the script can catch
+    the error, and one that is raised while Python exits does not change the exit status.
     """
     job = context.job
     attempt = context.job.current
+    # These two end the job before it has resumed anything, so they are not listed among the risks of its resumes.
     ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
     if not ends_before_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
@@ -46,6 +48,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         return
     attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
     attempt.state_refused |= event.risk.code == LOOP_NOT_CAPTURED
+    # Some risks say that a part of the restored state, such as the optimizer, differs from the save.
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
 

@@ -53,6 +53,7 @@ def replay(entries: Sequence[Entry]) -> Files:
     """Return the saved files that exist after all these entries.
 
     A new file from before the first step belongs to the set-up and is left out, unless the job has no visible steps.
+    Logs are included, with the kind OTHER, only if the job has visible steps.
     """
     has_steps = any(entry["event"] == "stepped" for entry in entries)
     files: Files = {}

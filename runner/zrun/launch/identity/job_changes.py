@@ -55,6 +55,7 @@ def _group_options(words: Sequence[str]) -> list[tuple[str, ...]]:
 
 def _changed_variables(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     changes = []
+    # The symmetric difference has the variables that were added, removed or changed.
     for name in sorted({name for name, _ in before.items() ^ now.items()}):
         removed = [f"{name}={before[name]}"] if name in before else []
         added = [f"{name}={now[name]}"] if name in now else []

@@ -62,6 +62,8 @@ def run_again(options: list[str], inherited: dict[str, str], *, is_task: bool) -
     """
     arguments, workdir, variables = recorded()
     command = [sys.executable, *arguments]
+    # The script was not started by torchrun. Its ranks therefore get neither torchrun's default variables, such as
+    # OMP_NUM_THREADS, nor the reset of ignored signals that torchrun's handlers cause.
     request = Launch(
         [*options, "--no-python", *command],
         sys.executable,
