@@ -27,7 +27,7 @@ class LocalFolder:
         digest = hashlib.sha256(os.fsencode(node_dir)).hexdigest()[:8]
         candidates = [Path(place, f"zrun-spool-{job}-{digest}") for place in (env.get("TMPDIR"), *_PLACES) if place]
         candidates = [path for path in candidates if path.is_absolute() and not is_network(path.parent)]
-        self.path = next(filter(_is_private, candidates), None) or next(filter(_create, candidates), None)
+        self.path = _find_or_create(candidates)
 
         self._handle: int | None = None
         if self.path is not None:
@@ -52,6 +52,17 @@ class LocalFolder:
                     target.parent.mkdir(mode=0o700, exist_ok=True)
                     shutil.move(file, target)
             shutil.rmtree(self.path)
+
+
+def _find_or_create(candidates: list[Path]) -> Path | None:
+    """Return the directory that an earlier agent has left, or else the first that can be created."""
+    for path in candidates:
+        if _is_private(path):
+            return path
+    for path in candidates:
+        if _create(path):
+            return path
+    return None
 
 
 def _is_private(path: Path) -> bool:

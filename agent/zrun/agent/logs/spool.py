@@ -122,9 +122,12 @@ class Spool:
             return False
 
         consumed_bytes = data.rfind(b"\n") + 1
-        bar_bytes = 0 if consumed_bytes or final else self._bar_length(data)
-        if not consumed_bytes:
-            consumed_bytes = len(data) if final else bar_bytes
+        bar_bytes = 0
+        if not consumed_bytes and final:
+            consumed_bytes = len(data)
+        elif not consumed_bytes:
+            bar_bytes = self._bar_length(data)
+            consumed_bytes = bar_bytes
         if not consumed_bytes and len(data) >= LONGEST_LINE:
             # Do not cut through a marker.
             consumed_bytes = len(data) - partial_marker_length(data)

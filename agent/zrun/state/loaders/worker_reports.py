@@ -207,8 +207,16 @@ class _ReportingWorker:
 
         changed = self._guarded(self._collect_changes) or {}
         busy_s = time.monotonic() - self._asked_at
-        dataset_fields = (busy_s, self._stream_state, self._changed_counters)
-        report = Report(self._info.id, number, self._initial, changed, self._problem, *dataset_fields)
+        report = Report(
+            self._info.id,
+            number,
+            self._initial,
+            changed,
+            self._problem,
+            busy_s,
+            self._stream_state,
+            self._changed_counters,
+        )
 
         self._stream_state = None
         self._changed_counters = []

@@ -39,10 +39,10 @@ class ReceivedBatches:
         self._data = rank.part(StepData)
         """What an error report says about the step's samples."""
         self._micro_batch_count = 0
-        self._new_pass = ""
+        self._untrained_pass = ""
         """The name of the latest pass. It is cleared at that pass's first training batch, which begins an epoch."""
         self._pass_count = 0
-        self._computed: object = None
+        self._computed_at_batch_start: object = None
         """The result of `computed` when the current batch began. None if no further batch may join that one."""
 
     @contextmanager
@@ -64,8 +64,8 @@ class ReceivedBatches:
         if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
             with suppress(Exception):  # with a sampler of its own, it needs no length
                 size = len(dataset)
-        self._new_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
-        return self._new_pass
+        self._untrained_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
+        return self._untrained_pass
 
     def computed(self) -> object:
         """Return the counts of autograd's nodes and of the updates. If both are as before, nothing was computed."""
@@ -78,14 +78,14 @@ class ReceivedBatches:
         are only read to return a resumed loader to its position (`rereading`) are left out.
         """
         computed = self.computed()
-        is_same_computation = training and computed == self._computed
+        is_same_computation = training and computed == self._computed_at_batch_start
         is_full = self._micro_batch_count >= _MAX_MICRO_BATCHES
         is_exhausted = ends_pass and not batches
         if is_full or is_exhausted or not is_same_computation:
             self._current_id = None
             self._micro_batch_count = 0
             self._data.release()
-            self._computed = computed if training else None
+            self._computed_at_batch_start = computed if training else None
 
         if self._rank.rereading:
             batches = []
@@ -95,7 +95,7 @@ class ReceivedBatches:
 
     def skip_computation(self) -> None:
         """Keep the next batch apart from the current one, although nothing is computed between them."""
-        self._computed = None
+        self._computed_at_batch_start = None
 
     def _add_micro_batch(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
         """Add a micro-batch to the current batch, and record it."""
@@ -113,8 +113,8 @@ class ReceivedBatches:
         # The batch is for the step after the last completed one. The two counters differ only in a resume's first step.
         step = max(rank.heartbeat.completed(), self._training.step) + 1
         if training:
-            if pass_name == self._new_pass:
-                self._new_pass = ""
+            if pass_name == self._untrained_pass:
+                self._untrained_pass = ""
                 self._data.begin_epoch(step)
             self._data.add(step, batch.samples, batch.stream.number if batch.stream is not None else None)
 

@@ -191,7 +191,7 @@ def _await_end(folder: CommandFolder) -> NoReturn:
 
 def _await_hosts_script(context: CommandContext, received_signals: list[int]) -> None:
     """Wait for a caller that is a Python script in the host's own process, until it has exited or is unwinding."""
-    while _both_live(context.host_pid, context.host_pid):
+    while _both_live(caller_pid=context.host_pid, host_pid=context.host_pid):
         # The host signals this process once the script unwinds. A spare copy's host exits without unwinding.
         if received_signals and not context.is_spare_copy:
             return

@@ -10,7 +10,7 @@ import struct
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.coordinator.jobs.time_chart import TimeChart
 from zrun.coordinator.jobs.writer import FileWriter
@@ -34,6 +34,7 @@ SAVE_EVERY_S: Final = 10.0
 SPEED_WINDOW_S: Final = 1800.0
 """The speed is averaged over this time, which is long enough to include evaluations and saves."""
 SHORTEST_WINDOW_S: Final = 2.0
+_MARK_SPACING_S: Final = 10.0
 _AXES: Final = ("at_s", "attempt", "step")
 _STEP_TIME: Final = "step_s"
 _MIN: Final = ":min"
@@ -43,6 +44,13 @@ _SUFFIXES: Final = (_MIN, _MAX, _NON_FINITE)
 _INVALID: Final = (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError)
 
 Columns = dict[str, list[float | None]]
+
+
+class _SpeedMark(NamedTuple):
+    """A step, with the time at which it was first seen."""
+
+    at: float
+    step: int
 
 
 class Series:
@@ -79,8 +87,8 @@ class Series:
         self._is_saving = False
         self._sampled_step = (0, 0)
         """The attempt and the step of the latest sample."""
-        self._marks: deque[tuple[float, int]] = deque()
-        """Pairs of (time first seen, step) in the sampled attempt. The oldest and the newest give the speed."""
+        self._marks: deque[_SpeedMark] = deque()
+        """Some recent steps of the sampled attempt. The oldest and the newest give the speed."""
 
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
@@ -167,18 +175,18 @@ class Series:
     def _mark(self, now: float, step: int) -> None:
         """Record when a step was seen, for `steps_per_s`. A step number that goes back starts the measurement anew."""
         marks = self._marks
-        if marks and step < marks[-1][1]:
+        if marks and step < marks[-1].step:
             marks.clear()
         # Replace the newest mark until it is far enough from the one before, so that the window holds few marks.
-        if len(marks) > 1 and marks[-1][0] - marks[-2][0] < SAVE_EVERY_S:
+        if len(marks) > 1 and marks[-1].at - marks[-2].at < _MARK_SPACING_S:
             marks.pop()
-        marks.append((now, step))
-        while len(marks) > 2 and now - marks[0][0] > SPEED_WINDOW_S:
+        marks.append(_SpeedMark(now, step))
+        while len(marks) > 2 and now - marks[0].at > SPEED_WINDOW_S:
             marks.popleft()
 
     def measure_speed_from(self, step: int) -> None:
         """The speed has changed lastingly at `step`, so the earlier steps say nothing about those to come."""
-        while len(self._marks) > 2 and self._marks[0][1] < step:
+        while len(self._marks) > 2 and self._marks[0].step < step:
             self._marks.popleft()
 
     def add_time(self, now: float, attempt: int, spent: Account) -> None:

@@ -28,7 +28,9 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
     """Record the ranks' report of who saves the attempt's training: zrun, the program, or nobody."""
     if (attempt := context.job.find_attempt(event.attempt)) is not None:
         attempt.protection = event.protection
-        attempt.state_refused &= event.protection.saver != "zrun"
+        # zrun may have refused to resume the script's loop from its state. Once it saves anew, it has a usable state.
+        if event.protection.saver == "zrun":
+            attempt.state_refused = False
 
 
 def handle_risk(context: EventContext, event: RiskReported) -> None:
@@ -46,8 +48,11 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
 
     if attempt is None or attempt.number != event.attempt:
         return
-    attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
-    attempt.state_refused |= event.risk.code == LOOP_NOT_CAPTURED
+
+    if event.risk.code == NOT_RESUMED:
+        attempt.ignored_checkpoint = True
+    if event.risk.code == LOOP_NOT_CAPTURED:
+        attempt.state_refused = True
     # Some risks say that a part of the restored state, such as the optimizer, differs from the save.
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
