@@ -543,12 +543,9 @@ WITH_A_RISK = {
 }
 QUICK = {
     "values of many types",
-    "cached results that have state",
     "a header that the body changes",
     "a prologue that saves",
-    "state in native code",
     "a kernel that advances the generator differently",
-    "rows of large data that change later",
 }
 
 

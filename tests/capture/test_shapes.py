@@ -157,7 +157,13 @@ MODULES = {"engine.py": ENGINE, "meters.py": METERS}
     [
         pytest.param(1, "pass", 2, id="workers"),
         pytest.param(2, FULLY_SHARD, 0, id="fsdp2"),
-        pytest.param(3, "model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1e-4)", 0, id="ddp"),
+        pytest.param(
+            3,
+            "model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1e-4)",
+            0,
+            id="ddp",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_an_epoch_function_in_another_module(make_loop, ranks, wrap, workers):
@@ -214,12 +220,14 @@ def test_a_value_that_no_variable_holds_is_refused(make_loop, start, named):
     assert named in risks[0] if named else not risks
 
 
+@pytest.mark.long
 def test_a_while_loop_with_an_endless_generator_and_an_iterator_that_it_replaces(make_loop):
     assert make_loop(WHILE).kill_and_resume() is None
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.long
 def test_an_accelerate_loop_that_accumulates(make_loop, ranks):
     assert make_loop(ACCELERATE, ranks=ranks).kill_and_resume() is None
 

@@ -11,8 +11,8 @@ from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
 IN_CI = {
-    "0.1.0": {"ddp", "fsdp", "trainer"},
-    "0.2.0": {"ddp", "fsdp", "trainer"},
+    "0.1.0": {"ddp", "trainer"},
+    "0.2.0": {"fsdp"},
     "0.3.0.dev0-bb1ae0d6": {"unedited-trainer", "unedited-lightning"},
     "0.5.0": {"unedited-trainer"},
 }

@@ -80,6 +80,7 @@ def test_nodes_with_different_newest_snapshots_write_the_one_that_is_complete(un
     assert unmirrored.resume() == NEWEST_STEP - 1
 
 
+@pytest.mark.long
 def test_writers_that_choose_different_snapshots_do_not_wait_for_each_other(unmirrored):
     """The first node has sealed a snapshot that is not mirrored yet, and only one of the others still reaches it."""
     slots = {}
@@ -95,6 +96,7 @@ def test_writers_that_choose_different_snapshots_do_not_wait_for_each_other(unmi
     assert unmirrored.resume() == NEWEST_STEP
 
 
+@pytest.mark.long
 def test_a_first_node_that_is_only_cut_off_writes_beside_the_others(allocation):
     writes = allocation.write(FIRST_LOST | {0: (0, 1, 2)})
     assert not any("error" in write.result for write in writes.values())
@@ -110,6 +112,7 @@ def test_a_first_node_that_comes_back_after_the_next_attempt_has_begun_is_fenced
     assert sorted(allocation.checkpoints.rglob("*")) == before
 
 
+@pytest.mark.long
 def test_a_replacement_that_arrives_after_the_write_still_restores_from_memory(allocation):
     allocation.write(FIRST_LOST)
     for slots in list_snapshot_files(allocation.nodes[0].memory).values():

@@ -44,7 +44,7 @@ PLOTS = [
     # name, events, options, the scripts in CI, the other scripts
     ("undisturbed", [], {}, "", "trainer lightning loop session"),
     ("chain", [*KILL_THEN_HANG, LoseEverything(), Preempt()], {}, "trainer", ""),
-    ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "lightning loop", ""),
+    ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "loop", "lightning"),
     ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "session", ""),
     ("second-chain", [*FAULT_IN_RECOVERY, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "", "trainer"),
     ("second-chain", [KillEarly(), LoseEverything(), *SIGTERM_THEN_LOSS], {}, "", "loop"),
@@ -58,7 +58,7 @@ PLOTS = [
     ("other-pairs", OTHER_PAIRS, {}, "", "session"),
     # Saves on request
     ("save-then-kill", [Save(), Kill()], {}, "", "adapter trainer lightning"),
-    ("sigterm", [Preempt()], {}, "adapter", ""),
+    ("sigterm", [Preempt()], {}, "", "adapter"),
     # Nodes
     ("two-nodes-sigterm", [Preempt()], TWO_NODES, "", "trainer lightning loop session adapter"),
     ("two-nodes-outage", [Outage()], TWO_NODES, "", "session"),
@@ -77,7 +77,7 @@ PLOTS = [
     # Jobs that fail, and are resumed
     ("bug-in-the-evaluation", [Bug()], {}, "", "unsaved lightning session"),
     ("bug-after-the-training", [Bug(after_training=True)], {}, "unsaved", "lightning session"),
-    ("no-restarts", [WithoutRestarts(Kill())], {}, "session", "unsaved"),
+    ("no-restarts", [WithoutRestarts(Kill())], {}, "", "session unsaved"),
     ("two-nodes-no-restarts", [WithoutRestarts(Kill())], TWO_NODES, "", "session"),
     ("unshared-bug-after-the-training", [Bug(after_training=True, rank=1)], UNSHARED, "", "unsaved"),
     ("two-nodes-no-restarts", [WithoutRestarts(Raise())], GPU | TWO_NODES, "", "fsdp session_fsdp"),

@@ -27,6 +27,7 @@ from zrun.watch.steps.training import StepSource, training_of
 __all__ = ["install", "risks"]
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
+LONG = pytest.mark.long
 BATCHES = 11
 in_module = None
 
@@ -147,7 +148,8 @@ def interrupted(make, stops, **options):
 
 
 @pytest.mark.parametrize("persistent", [False, True])
-@pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.long), 3])
+@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.long
 def test_a_restart_after_every_step_changes_nothing(workers, persistent, risks, warnings):
     make = partial(loader_of, num_workers=workers, persistent_workers=persistent)
     assert interrupted(make, range(1, 2 * BATCHES)) == undisturbed(make)
@@ -169,7 +171,7 @@ def test_skipped_batches_are_not_loaded_again(persistent, risks):
     assert risks == []
 
 
-@pytest.mark.parametrize("stops", [[5], [5, 6, 10], [3, 7]])
+@pytest.mark.parametrize("stops", [pytest.param([5], marks=LONG), [5, 6, 10], pytest.param([3, 7], marks=LONG)])
 def test_persistent_workers_keep_what_they_drew_for_batches_that_nobody_read(stops, risks, warnings):
     make = partial(loader_of, persistent_workers=True)
     options = {"epochs": 3, "limit": 5, "make_held_out": make}
@@ -214,7 +216,7 @@ class Unseeded(Dataset):
         return self.generator.random()
 
 
-@pytest.mark.parametrize("stop", [1, 4, 8])
+@pytest.mark.parametrize("stop", [pytest.param(1, marks=LONG), 4, pytest.param(8, marks=LONG)])
 def test_a_generator_without_a_seed_continues(stop, risks):
     first = Unseeded()
     expected = undisturbed(partial(loader_of, first))
@@ -297,7 +299,7 @@ def test_an_error_of_worker_init_fn_is_not_hidden_by_the_restore():
     worker_pools.stop_workers(loader)
 
 
-@pytest.mark.parametrize("stop", [7, BATCHES])
+@pytest.mark.parametrize("stop", [7, pytest.param(BATCHES, marks=LONG)])
 @pytest.mark.parametrize("persistent", [False, True])
 def test_another_number_of_workers_is_reported_if_they_draw(stop, persistent, risks):
     plain = partial(loader_of, range(BATCHES), persistent_workers=persistent)
