@@ -73,7 +73,8 @@ def main(request_file: Path) -> int:
         # The script would have inherited this process's open files, so announce them to the job's processes.
         descriptors.offer(launch.words)
     if launch.is_single or not launch.handles_signals:
-        # Without zrun, the script would also ignore the signals that we ignore, such as SIGHUP under nohup.
+        # A process inherits ignored signals, such as SIGHUP under nohup, unless its launcher has installed handlers.
+        # Without zrun, this script would inherit ours, so it must do so in the job too.
         in_front.pass_on_ignored_signals()
 
     try:
@@ -87,7 +88,7 @@ def main(request_file: Path) -> int:
             console.say(f"zrun: warning: this launch is not watched ({redactor.shortened(why)}): {line}", "yellow")
         return Exit.WRONG_USE
 
-    request_file.unlink()
+    request_file.unlink()  # tells the stand-in that the launch is accepted
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
@@ -145,6 +146,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     if "no-python" in options and program[:1] == [launch.python]:
         program[0] = "python"
 
+    # With this option, the user sees the ranks' logs in place of their raw streams. Only the logs hide secrets.
     if "rank-prefix" in context.options or context.fields["secrets"]:
         options["rank-prefix"] = "1"
     # These two hold the command as the user typed it, and the job that sends this launch's notifications.
@@ -191,6 +193,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
         elif value != defaults[name]:
             merged[name] = value
 
+    # The spec's `torchrun` section records how the job was launched.
     merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}
     merged["torchrun"]["is_task"] = launch.is_task
     return spec_from_dict(merged)
@@ -199,13 +202,9 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
     """Run the launch as a job, and return the exit code.
 
-    Suppose that a shell script launches two trainings, is preempted in the second, and is given again. Each launch's
-    CommandPart finds the run that it had last time:
-
-    1. For the first training, `pass_over` returns True, because that run has succeeded. Only the first node
-       (`is_first`) asks here. The others learn the answer inside `start`.
-    2. For the second, `command` gives `start` the means to choose the preempted run, which becomes `part.folder`.
-    3. `finish` records a successful launch's files, so that it can be passed over next time.
+    A CommandPart ties the launch to the run that it had when the same command last ran. Suppose that a shell script
+    launches two trainings, is preempted in the second, and is run again. The first launch is then skipped, and the
+    second resumes its run.
     """
     # `node` is None in a job with a single node.
     with torchrun_form.claim_node(request) as node:
@@ -215,15 +214,19 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
             console.say(f"zrun: {part.activity}")
         if part.is_first and context.launch_warning:
             console.say(f"zrun: warning: {context.launch_warning}", "yellow")
+        # Skip a launch that has already succeeded. The first node decides that, and the others learn it in `start`.
         if part.is_first and part.pass_over():
             return Exit.DONE
+        # `start` chooses a new or an earlier run, and leaves its directory in `part.folder`.
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
 
-    part.finish(code)
+    part.finish(code)  # records a success, so that the launch can be skipped next time
+    # `own_status` is not 0 if the program itself has exited with a status of its choice.
     has_program_chosen_code = part.folder is not None and own_status(read_verdict(part.folder))
-    # A job that has only held further launches is no run of its own, and `finish_host` removes it.
+    # If the program has only started further launches, those are the real runs, and `finish_host` removes this one.
     code = in_front.finish_host(part.folder, code) if node is None else code
-    if has_program_chosen_code:  # bypass `main`, which could take the code for a stop and end the command
+    if has_program_chosen_code:
+        # The status may happen to equal one of _STOPS, for which `main` would end the whole command.
         raise SystemExit(code)
     return code
 
@@ -240,6 +243,7 @@ def _describe(spec: JobSpec) -> str:
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:
+    """Return this node's name among those of the launch. `request.meeting` is their rendezvous, or None on one node."""
     if request.meeting is None or node is None or node.first:
         return FIRST_NODE
     return str(request.meeting.node_rank or env.get("SLURM_PROCID") or socket.gethostname())

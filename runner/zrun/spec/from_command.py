@@ -1,8 +1,7 @@
 """Turns a command line into the text of a job file, for `zrun init`.
 
-For example, `torchrun --nproc-per-node 8 train.py` becomes `run: train.py` and `nproc_per_node: 8`. A `Translation`
-collects such fields as its `settings`. A *tool* is an installed program without a launcher in front. It may start ranks
-itself, so it runs once per node.
+For example, `torchrun --nproc-per-node 8 train.py` becomes `run: train.py` and `nproc_per_node: 8`. `translate`
+collects such fields in the `settings` of a Translation.
 """
 
 import os.path
@@ -25,15 +24,19 @@ from zrun.spec.write import starter_yaml
 
 def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], None]) -> str:
     """Return a job file for `folder`, with the launcher's options as fields. Raises UsageError or SpecError."""
+    # A reference such as $DATA is meant to be expanded at each launch, so such a command is written as it is.
+    # With single quotes in the command, the $ may be literal text instead.
     if REFERENCE.search(command) and "'" not in command:
-        return starter_yaml(name, command)  # its variables are meant to be expanded at launch
+        return starter_yaml(name, command)
 
     try:
         words = split(command, Variables(env.snapshot()))
+        # A command that begins with options, as in `--nproc-per-node 8 train.py`, is read as torchrun's.
         options_first = words[0].startswith("-") and words[0] != "-m"
         translation = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
-        translation.for_other_nodes = True
-        # `is_tool` translates in place, so it gets a copy.
+        translation.for_other_nodes = True  # the file must not depend on this machine's GPUs
+        # A *tool* is an installed program without a launcher in front. It may start ranks itself, so it runs once per
+        # node. `is_tool` changes the Translation that it examines, so it gets a copy.
         translation.once_per_node = is_tool(replace(translation, run=list(translation.run), settings={}, notices=[]))
         translate(translation)
     except Wrong as wrong:
@@ -52,9 +55,11 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
             target = target.setdefault(parent, {})
         target[last] = source[last]
 
+    # A job file's `workdir` is relative to the file's folder, which is also its default.
     if "workdir" in fields:
         fields["workdir"] = os.path.relpath(translation.workdir, folder)
     elif Path(translation.run[0]).is_file() and not (folder / translation.run[0]).is_file():
+        # The script can be found only from the current directory, so the job must run here.
         fields["workdir"] = os.path.relpath(Path.cwd(), folder)
 
     for notice in translation.notices:

@@ -24,7 +24,10 @@ from zrun.wire.report import Doing, MemoryCopy, Persisted
 
 
 def held_snapshot(state: NodeState) -> MemoryCopy | None:
-    """Return the newest snapshot that any local rank has begun in any attempt. It may be incomplete or superseded."""
+    """Return the snapshot to report, or None while the node is busy with an attempt.
+
+    It is the newest that any local rank has begun in any attempt, so it may be incomplete or superseded.
+    """
     return state.snapshot if state.doing in (Doing.IDLE, Doing.FINISHED) else None
 
 
@@ -74,9 +77,10 @@ def _describe_risk(state: NodeState) -> str:
     if state.outlook.is_out_of_touch:
         return "the coordinator does not answer"
 
-    # The coordinator may wait a whole lease for another node, which is longer than a scheduler's notice.
+    # A node that shuts down can wait only if the order will come soon. It will not if the node shuts down without a
+    # coordinator (`alone`). With several nodes, the coordinator may first wait a whole lease for one of the others,
+    # which is longer than a scheduler's notice.
     plan = state.record.plan
-    # `alone` is set if the node shuts down without a coordinator.
     if state.outlook.is_leaving and (state.alone is not None or (plan is not None and plan.nnodes > 1)):
         return "the node is shutting down"
     return ""
@@ -116,12 +120,13 @@ def is_persisting(state: NodeState) -> bool:
 
 
 def holds_requeue(state: NodeState) -> bool:
-    """Whether a requeue should wait, because this node writes a snapshot, or would after the loss of the first node.
+    """Whether Slurm's requeue of the job should wait, because this node has a snapshot that may yet be written.
 
-    A requeue by Slurm ends the allocation, and so loses the memory of all nodes.
+    A requeue ends the allocation, and so loses the memory of all nodes.
     """
     if state.leave or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
         return False
+    # While the node is not idle, its attempt has yet to end, and a write may follow.
     return state.doing is not Doing.IDLE or state.record.is_writing or _is_write_untried(state)
 
 

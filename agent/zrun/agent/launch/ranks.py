@@ -1,12 +1,11 @@
 """Starts a job's ranks on this node, from standbys or with torchrun, and prepares the next standbys.
 
-Rules
------
-1. A rank gets the same environment however it is started.
-2. A standby is used only for the ranks and the environment that it was made for, because its imports have read them.
-3. On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
-   coordinator chooses a *warm* start for all of them. A job's only node can choose for itself.
-4. A launch waits only for imports that have a head start. Any others are left to the ranks, as in a cold start.
+A *standby* is a process that has done the script's imports in advance. *Activating* it turns it into a rank, with the
+same environment that torchrun would have given it. A standby *matches* only the ranks and the environment that it was
+made for, because its imports have read them. A *spare* node has no ranks yet, and waits to replace another node.
+
+On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
+coordinator decides for all of them. A start that must not use torchrun is called *warm*.
 
 `RankLauncher.start` takes the first of these ways that applies:
 
@@ -110,6 +109,7 @@ class LaunchConfig:
         return self.port if self.plan.nnodes > 1 and self.plan.node_rank == 0 else 0
 
     def launched(self) -> e.Launched:
+        """Return the event that tells the node's state machine of this launch."""
         return e.Launched(self.ranks, self.advertised_port)
 
 
@@ -126,7 +126,7 @@ class RankLauncher:
     Steps 1 and 2 normally happen during the previous attempt, and their outcome goes to the state machine. If a launch
     has to wait for them (`_launch_waits`), this class goes on to step 3 itself, and deals with lost standbys.
 
-    `post` runs calls on the run directory.
+    `post` takes work on the run directory, and runs it without letting stalled storage block the agent.
     """
 
     def __init__(
@@ -144,8 +144,9 @@ class RankLauncher:
         self._made_for: tuple[object, ...] | None = None
         """The `_standby_key` or `_spare_key` of the present standbys."""
         self._ready: dict[int, int] = {}
+        """The pids of the standbys that have finished their imports, by rank."""
         self._started: dict[int, int] = {}
-        """The standbys' pids by rank, ready or not. `_ready` has those that have finished their imports."""
+        """The pids of all standbys, ready or not, by rank."""
         self._has_head_start = False
         """Whether the standbys were started during training, and no launch has waited for them yet."""
 
@@ -183,6 +184,7 @@ class RankLauncher:
             if self._has_ready_standbys(launch):
                 self._activate(shim, launch)
                 return "standbys"
+            # Standbys that began their imports during the training are ahead of any new process, so wait for them.
             if self._has_head_start and self._made_for == _standby_key(launch):
                 self._hurry_standbys(shim)
                 return "standbys, once they are ready"
@@ -201,7 +203,7 @@ class RankLauncher:
         return self._made_for == _spare_key(launch) and self._ready.keys() == set(range(len(launch.ranks)))
 
     def _activate(self, shim: ShimClient, launch: LaunchConfig, rank_offset: int = 0) -> None:
-        """Turn ready standbys into ranks."""
+        """Turn ready standbys into ranks. Standby n becomes rank n + `rank_offset`."""
         self.forget()
         configs: dict[int, str] = {}
         for rank in launch.ranks:
@@ -224,6 +226,7 @@ class RankLauncher:
         self._launch = launch
         self._launch_waits = True
         self._made_for = _standby_key(launch)
+        # Preloading would gain no time now, so these standbys start at full speed and leave the imports to the script.
         self._spawn_standbys(shim, launch, launch.ranks, WANTED, NO_PRELOAD)
 
     def cancel_activation(self) -> None:
@@ -344,7 +347,7 @@ class RankLauncher:
     def _on_standby_gone(self, shim: ShimClient, message: StandbyGone) -> e.NodeEvent | None:
         """Report a lost standby. If a launch is waiting for it, fall back to torchrun or start a replacement."""
         rank = message["rank"]
-        faulty_package = message["left_out"]
+        faulty_package = message["left_out"]  # the package that the standby could not preload, or ""
         self._ready.pop(rank, None)
         self._started.pop(rank, None)
         if faulty_package:
@@ -353,6 +356,7 @@ class RankLauncher:
         launch = self._launch
         if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, faulty_package)
+        # If no package explains the loss, a replacement might be lost too. So prefer torchrun where it is allowed.
         if not (launch.must_use_standbys or faulty_package):
             self._start_torchrun(shim, launch)
             return None
@@ -417,6 +421,7 @@ def _store_address(launch: LaunchConfig) -> tuple[str, int]:
     """Return where this node hosts the rendezvous store. No host means all addresses, and port 0 means no store."""
     if launch.spec.once_per_node:
         return "", 0  # the port stays free for the command's own launches
+    # A single node listens only on its own address, unless the job was started with torchrun's command line.
     if launch.plan.nnodes == 1 and launch.spec.torchrun is None:
         return launch.plan.master_addr, launch.port
     if launch.plan.node_rank == 0:

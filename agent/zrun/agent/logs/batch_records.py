@@ -21,6 +21,7 @@ class BatchRecords:
     """Copies one attempt's segments every few seconds.
 
     Each round appends what a copy still lacks. So it repairs a failed round, and a restarted agent can continue.
+    Without a `storage` thread, there are no periodic rounds, and only `drain` copies.
     """
 
     def __init__(self, source: Path, target: Path, storage: StorageThread | None) -> None:

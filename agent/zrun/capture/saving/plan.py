@@ -1,10 +1,13 @@
-"""What a restart must know before the script runs: the loops to edit, and the conditions of a resume.
+"""Records where a captured training loop is in the source, and under which conditions a restart may resume it.
 
-It is a ledger entry, because the states themselves can be read only once the script has set its ranks up.
+To resume, zrun must rewrite the loop before the script runs. But the loop's *states*, its snapshots and checkpoints,
+can be read only once the script has set its ranks up. So this *plan* is stored apart from them, in the *ledger*, the
+job's record of the script's saves and files.
 
-The *ledger* is the job's record of the script's saves and files, which later attempts read. The *nest* is the *step
-loop*, which takes the training steps, together with the loops around it. A statement's *name* is a digest of its
-content, which survives edits elsewhere in the file.
+The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A statement's *name*
+is a digest of its content, so it stays the same if the user edits another part of the file.
+
+A RefusalError says that the loop cannot be resumed. With `lasting=False`, only the existing states are unusable.
 """
 
 import ast
@@ -23,7 +26,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves.handover import OPTION_GIVEN_UP, STATE_GAVE_WAY
 
 PLANNED: Final = "loop"
-"""A ledger event: this attempt has taken a state of the loop."""
+"""The ledger event that holds a plan. It means that the attempt has taken a state of the loop."""
 FORMAT: Final = 1
 """The format version of a plan, and of the states that belong to it."""
 Route = list[str | int]
@@ -45,7 +48,7 @@ class LoopPlan:
     levels: list[list[Any]]
     """For each loop: the depth of its frame, its module, its file, its first line and its statement's name."""
     calls: list[list[Any]]
-    """For each outer frame: its file, the line and the statement's name."""
+    """For each call that leads to the step loop: its file, its line and its statement's name."""
     models: list[Route]
     optimizers: list[Route]
     steps_before: int
@@ -79,7 +82,7 @@ class LoopPlan:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What is known before the script runs. It has a plan and its nest if the loops have been edited."""
+    """What is known before the script runs. It has a plan and its nest if zrun has rewritten the loops for a resume."""
 
     arguments: list[str]
     environment: Mapping[str, str]
@@ -88,7 +91,7 @@ class Start:
 
 
 def describe_nest(nest: Nest) -> dict[str, Any]:
-    """Return the fields of a Plan that stand for the nest."""
+    """Return the fields of a LoopPlan that stand for the nest."""
     return {
         "package": nest.own.package,
         "levels": [
@@ -116,19 +119,24 @@ def read_plan(entry: Entry) -> LoopPlan:
 
 def newest_entry(entries: Sequence[Entry]) -> Entry | None:
     """Return the plan or refusal that decides what a restart does, or None. `entries` are ordered by attempt."""
-    in_vain = _attempt_that_gave_way_in_vain(entries)
-    refusals = [entry for entry in entries if entry["event"] == REFUSED and entry["attempt"] != in_vain]
+    void_attempt = _attempt_that_gave_way_in_vain(entries)
+    refusals = [entry for entry in entries if entry["event"] == REFUSED and entry["attempt"] != void_attempt]
     for refusal in refusals:
         if refusal.get("lasting"):  # the loop can never be resumed
             return refusal
 
     plans = [entry for entry in entries if entry["event"] == PLANNED]
-    # Within one attempt, a plan follows a refusal of the earlier states.
+    # An attempt may refuse the earlier states, and then capture the loop anew. So its plan is newer than its refusal.
     return max([*refusals, *plans], key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
 
 
 def _attempt_that_gave_way_in_vain(entries: Sequence[Entry]) -> int | None:
-    """Return the attempt that refused zrun's state only for the script's newer checkpoint, which then did not load."""
+    """Return the attempt whose refusal no longer counts, if any. That comes about like this:
+
+    1. Attempt 2 refuses zrun's state, only because the script has a newer checkpoint of its own (STATE_GAVE_WAY).
+    2. Later attempts cannot get the script to load that checkpoint, and zrun stops trying (OPTION_GIVEN_UP).
+    3. zrun's state is now the best that is left, so the refusal of attempt 2 is void.
+    """
     giving_up = [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]
     if not giving_up:
         return None

@@ -1,6 +1,8 @@
 """Describes the state of the process that no variable holds, such as torch's global settings.
 
-It is never restored. It is only compared, so that a loop which changes it can be refused.
+This state is never restored. It is only compared, so that zrun can refuse to resume a loop which changes it.
+
+`own` is the script's own code, as opposed to the libraries that it uses.
 """
 
 import sys
@@ -19,7 +21,7 @@ from zrun.core.ipc.rank_secrets import hide_in_state
 
 _STARTERS: Final = ("threading", "concurrent.")
 _SECRET: Final = "secret"  # noqa: S105 - no value
-"""In place of the digest of a variable that holds a declared secret, whose value may change."""
+"""Stands in for the digest of a variable that holds a declared secret. Such a variable is never compared."""
 _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
     "torch's gradient mode": torch.is_grad_enabled,
     "torch's default dtype": torch.get_default_dtype,
@@ -32,13 +34,19 @@ _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
 
 
 def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
-    """Return torch's global settings, and digests of the environment variables that the script names and has set."""
+    """Return torch's global settings, and a digest of each environment variable that the script has changed.
+
+    `inherited` is the environment from before the script ran. The keys of the result are worded for messages.
+    """
     description: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
     now = env.snapshot()
+    # MASTER_ADDR and MASTER_PORT may differ in every attempt.
     changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
-    texts = own.texts().values()
+    source_texts = own.texts().values()
     for name in sorted(changed):
-        if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
+        # Libraries set variables too. One counts as the script's if its name is a string in the script's source.
+        if any(f'"{name}"' in text or f"'{name}'" in text for text in source_texts):
+            # `hide_in_state` replaces the declared secrets in a text, and leaves any other text as it is.
             holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
             digest = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
             description[f"the environment variable {name}"] = digest
@@ -53,6 +61,7 @@ def _read(read: Callable[[], Any]) -> str:
 
 
 def first_difference(before: Mapping[str, Any], now: Mapping[str, Any]) -> str | None:
+    """Return the first key in which two results of `describe` differ, apart from secrets."""
     differing = (name for name in {**before, **now} if before.get(name) != now.get(name))
     return next((name for name in differing if now.get(name) != _SECRET), None)
 

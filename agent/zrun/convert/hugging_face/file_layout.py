@@ -1,7 +1,10 @@
 """Gives a model's tensors the names and shapes that `save_pretrained` writes, which other readers expect.
 
 Since version 5, Transformers converts a model's files while it loads them, for example by fusing the experts of a
-layer. Its own function reverses that here, one layer at a time.
+layer. Its own function reverses that here, one layer at a time, so that the whole model need not fit in memory.
+
+A *placeholder* is a meta tensor that carries a function to read its data. `defer` makes one, and `materialize` reads
+it.
 """
 
 import importlib.util
@@ -19,8 +22,10 @@ def to_file_layout(
 ) -> dict[str, torch.Tensor]:
     """Return `state` as the files hold it, with placeholders for the tensors that must be converted.
 
-    `model` has no data. `conversion_ids` names the rules with which the script loaded it, if it did.
+    `model` gives only the architecture, and has no weights. `conversion_ids` names the conversion rules with which the
+    script loaded its model, or is None if they are unknown.
     """
+    # Older versions of Transformers convert nothing.
     if importlib.util.find_spec("transformers.core_model_loading") is None:
         return state
     from transformers.conversion_mapping import get_model_conversion_mapping
@@ -31,7 +36,7 @@ def to_file_layout(
         if set(map(conversion_id, conversions)) == set(conversion_ids):  # otherwise the model's default rules apply
             model._weight_conversions = conversions  # noqa: SLF001 - the function reads them there
 
-    # Converting placeholders gives an outline: the names and shapes, without reading any data.
+    # `state` holds placeholders, so converting it reads no data. It gives an *outline*: the new names and shapes.
     layers = _split_into_layers(state)
     outlines = [revert_weight_conversion(model, layer) for layer in layers]
     whole_outline = revert_weight_conversion(model, state)
@@ -49,7 +54,8 @@ def to_file_layout(
     converted = {}
     for number, outline in enumerate(outlines):
         for key, tensor in outline.items():
-            if has_data(tensor):  # it was only renamed
+            # A tensor that was only renamed can still be read. A computed one is a bare meta tensor.
+            if has_data(tensor):
                 converted[key] = tensor
             else:
                 converted[key] = defer(tensor.shape, tensor.dtype, partial(read, number, key))
@@ -57,7 +63,7 @@ def to_file_layout(
 
 
 def _split_into_layers(state: dict[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:
-    """Group the tensors by their names up to the first number. Those without a number form one group."""
+    """Group the tensors by their names up to the first number, as in `model.layers.3`. The rest form one group."""
     layers: dict[tuple[str, ...], dict[str, torch.Tensor]] = {}
     for key, tensor in state.items():
         parts = key.split(".")

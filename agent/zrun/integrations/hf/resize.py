@@ -5,8 +5,13 @@ of 16, which is now 8. The 640 trained samples are 80 steps of the new size. So 
 while it finds its place, and gets the real step 40 back before the training begins.
 
 `Resizer` does the arithmetic. Its `saved` is the position in the save, and its `position` is the same place at the
-present size. If the script trains for a number of epochs, `position.planned_step` is 80 here. `position.shift`, the
-real step minus the planned one, is -40, and is added to the last step. `position.limit` is the script's `max_steps`.
+present size. How many steps remain depends on what ends the training:
+
+    the script asks for         Trainer plans   position.planned_step   position.shift   the real last step
+    1 epoch of 1,600 samples    200 steps       80                      -40              160
+    max_steps=100, as before    100 steps       40                      0                100
+
+So `planned_step` is how much of Trainer's plan is done, and `shift` turns a step of that plan into a real one.
 """
 
 import math
@@ -72,7 +77,9 @@ class TrainerResize:
             return  # the data has changed, so the saved position means nothing
 
         steps_into_epoch = batching.steps_for(position.batches)
-        if epoch_batches is None:  # Trainer takes max_steps for the epoch's length, which must hold the remaining steps
+        if epoch_batches is None:
+            # For a stream without a length, Trainer runs one epoch of max_steps. At step 40 of 100, a stub step of 80
+            # would leave room for only 20 of the remaining 60 steps. So cap it, and let `correct_skip` skip the rest.
             steps_into_epoch = min(steps_into_epoch, position.planned_step)
         self.stub_step = position.epoch * plan.steps_per_epoch + steps_into_epoch
 
@@ -81,7 +88,8 @@ class TrainerResize:
         position = self.resizer.position
         epochs = plan.epochs
         if self.stub_step is not None and position.limit is not None:
-            # This is where the training would end if it counted its remaining steps from the stub step.
+            # The script has set max_steps (`limit`). At step 40 of 100 with the stub step 80, the remaining 60 steps
+            # need data up to the stub step 140.
             last_stub_step = self.stub_step + plan.max_steps - position.planned_step
             epochs = max(epochs, math.ceil(last_stub_step / plan.steps_per_epoch))
         return Plan(epochs, plan.steps_per_epoch, plan.max_steps + position.shift)
@@ -105,6 +113,7 @@ class TrainerResize:
         position = self.resizer.position
         if self._has_stub:
             trainer.state.global_step = position.step
+            # Trainer has meanwhile copied the stub step to whichever of these attributes its version has.
             for name in vars(trainer).keys() & {"_globalstep_last_logged", "_initial_global_step"}:
                 setattr(trainer, name, position.step)
         elif self._from_checkpoint and self.stub_step not in (None, position.step):
@@ -126,6 +135,7 @@ class TrainerResize:
         position = self.resizer.position
         if self.stub_step is None or not 0 < skip < position.batches:
             return skip
+        # In a resume from zrun's state, zrun positions the loader itself, and needs no such hook.
         if self._from_checkpoint:
             for namespace in namespaces_with("skip_first_batches", self._trainer):
                 patches.around("skip_first_batches", self._skip_to_position, on=namespace)

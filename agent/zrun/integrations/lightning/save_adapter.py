@@ -53,7 +53,8 @@ class LightningSaves(StagedSaves):
         try:
             self._trainer.save_checkpoint(path, self._weights_only)
         except OSError:
-            self._trainer.strategy.barrier()  # the ranks that write nothing wait there
+            # save_checkpoint ends with a barrier, in which the other ranks are waiting for this one.
+            self._trainer.strategy.barrier()
             raise
         _wait_for(self._trainer.strategy.checkpoint_io)
 

@@ -18,7 +18,7 @@ from zrun.restart.resume.settings import SHAPES
 
 _COUNTER: Final = re.compile(r"\d+")
 _VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
-"""A tool such as ms-swift numbers the folders that it names after the time."""
+"""The `/v3-` in `out/v3-20250101-120000`, once the time is masked. Tools such as ms-swift count up at each start."""
 _DAY_S: Final = 86400.0
 _TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
 
@@ -37,6 +37,7 @@ class Call:
     in_loop: bool = False
     """One of the lines of the `site` stands inside a loop."""
     settings: dict[str, str] = field(default_factory=dict)
+    """The hyperparameters by name, and under the key SHAPES a digest of the parameter shapes."""
     seed: int | None = None
     """torch's initial seed. It is random unless the script sets it, so only equal seeds mean something."""
     lines: str = ""
@@ -105,8 +106,10 @@ def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
         elif entry["event"] in {"saving", "saved"}:
             path = entry["path"]
             if entry["event"] == "saved":
+                # A finished write supersedes all earlier entries for this path.
                 owners[path] = _PathOwner(training, first_valid_index=len(training.checkpoints))
             elif path not in owners or owners[path].training is not training:
+                # A write that has only begun takes the path from another training, but supersedes none of our entries.
                 owners[path] = _PathOwner(training, first_valid_index=0)
             training.checkpoints.append(entry)
 
@@ -130,7 +133,10 @@ def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
 
 
 def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
-    """The shapes of a model's shards depend on the number of ranks, so keep the digests that it was first given."""
+    """Return `call` with the digests that an earlier attempt has recorded for the same whole model.
+
+    On 4 ranks, a model has other shards than on 8, and hence other digests. It would otherwise look like a new model.
+    """
     same_model = [training.call for training in earlier if training.call.whole_shapes == call.whole_shapes]
     if not call.whole_shapes or not same_model:
         return call
@@ -209,6 +215,7 @@ def _trial_of_search(
     equal_trials = [
         trial for trial in trials if (trial.call.signature, trial.call.settings) == (call.signature, call.settings)
     ]
+    # Prefer those with the same seed. If there are none, the seeds may be random, and so rule nothing out.
     equal_trials = [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
 
     interrupted = trials[-1]
@@ -226,7 +233,11 @@ def _trial_of_search(
 
 
 def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:
-    """A loop that reuses one directory and skips finished folds makes the same call for the next fold."""
+    """Whether a call that equals a finished training may still be a new one.
+
+    Say that a loop trains all folds in one directory, and skips the finished fold 1 after a restart. Its call for
+    fold 2 then looks exactly like the recorded call for fold 1.
+    """
     directories = {other.call.directory for other in earlier if other.call.site == call.site}
     return call.in_loop and training.finished and len(directories) == 1
 
@@ -244,9 +255,10 @@ def _has_moved(call: Call, training: TrainingRecord) -> bool:
 
 
 def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
-    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
+    """Return the interrupted training whose place `call` takes, because it comes from the same line.
 
-    A line that has trained before is in a library's loop, as in a search for hyperparameters.
+    That holds only for a line that trains once. So the line must be in no loop of the script, and must have made just
+    one training. If it has made several, a library calls it repeatedly, as in a search for hyperparameters.
     """
     same_site = [training for training in earlier if training.call.site == call.site]
     if len(same_site) != 1 or call.in_loop:
@@ -257,6 +269,7 @@ def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collectio
 
 def is_same_folder(call: Call, before: Call, now: float) -> bool:
     """Whether the two output folders differ at most in the time of their attempts. `now` is the Unix time."""
+    # Digits count as a date only within the given range: the past day for this attempt, any past time for the other.
     folder = moments.mask_dates(call.directory, now - _DAY_S, now)
     earlier_folder = moments.mask_dates(before.directory, 0.0, now)
     if call.directory == before.directory:

@@ -45,6 +45,7 @@ class MethodSource:
         constructor = self.parse(kind.__init__)
         statements = constructor.body if constructor is not None else []
         chains = [chain_of(target) for statement in statements for target in targets_of(statement)]
+        # Python stores `self.__x` under another name than the source shows, so such attributes are left out.
         return {
             chain[1] for chain in chains if len(chain) == 2 and chain[0] == "self" and not chain[1].startswith("__")
         }

@@ -1,12 +1,10 @@
 """Checks whether a checkpoint matches the job, by comparing names, shapes, classes and the fingerprint.
 
 A *component* is one object of the training state, such as `model`, `optimizer` or `extra:ema`. The *fingerprint* holds
-other properties of the job, such as the seed and `total_steps`. The checkpoint's manifest has these `values`:
+other properties of the job, such as the seed and `total_steps`.
 
-    a model's name          "began": the initial [dtype, *shape] of each tensor that training has resized or cast,
-                            or None for a tensor that training has created
-    an optimizer's name     "kind": its class; "groups": their parameters' names; "began": the initial groups, if other
-    kind/<component>        the class of a scheduler, scaler or extra
+`find_differences` compares the Layout of the objects that the script has just built with the checkpoint's manifest. In
+the manifest, `values` has an entry for each component, and `tensors` has names such as `model/head.weight`.
 """
 
 import re
@@ -62,6 +60,7 @@ def find_differences(
             name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed
         )
 
+    # A resume adapts to another `batching`, that is, to another number of ranks, batch size or accumulation.
     may_differ = {"batching", "total_steps"} if _has_scaled_total(fingerprint, manifest) else {"batching"}
     differences = _compare_fingerprints(fingerprint, manifest.fingerprint)
     return structural + [difference for difference in differences if difference.key not in may_differ]
@@ -75,6 +74,7 @@ def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> boo
 
     old = Batching(**saved["batching"])
     new = Batching(**fingerprint["batching"])
+    # `limit_follows_size` accepts, for example, 200 steps of 16 samples in place of 100 steps of 32.
     position = SamplePosition(old, saved.get("total_steps"), epoch=manifest.cursor.get("epoch", 0))
     return old.global_batch != new.global_batch and limit_follows_size(position, new, fingerprint["total_steps"])
 
@@ -112,13 +112,16 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
     }
     here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in common_models}
 
-    for component in common_models:  # a tensor that training has resized or cast matches as it began or as it was saved
+    # Training may create, resize or cast a tensor, while a restarted script builds it as it was at first. So "began"
+    # has the initial [dtype, *shape] of each such tensor, or None if it did not exist. Either form matches: a buffer
+    # that has grown from ["float32", 0] to ["float32", 512] may now have the size 0 or 512.
+    for component in common_models:
         for name, initial_shape in manifest.values[component].get("began", {}).items():
-            full = f"{component}/{name}"
-            if initial_shape is None and full not in here:
-                saved.pop(full, None)
-            elif initial_shape is not None and here.get(full) != saved.get(full):
-                saved[full] = initial_shape
+            full_name = f"{component}/{name}"
+            if initial_shape is None and full_name not in here:
+                saved.pop(full_name, None)
+            elif initial_shape is not None and here.get(full_name) != saved.get(full_name):
+                saved[full_name] = initial_shape
 
     missing = sorted(here.keys() - saved.keys())
     surplus = sorted(saved.keys() - here.keys() - layout.lazy)
@@ -137,6 +140,7 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
 
 def _compare_classes(stateful: Mapping[str, str], manifest: Manifest) -> list[Difference]:
     """Compare classes: a scheduler silently accepts the state of another class, and then follows neither schedule."""
+    # A checkpoint that has not recorded the class is taken to match.
     saved = {name: manifest.values.get(f"kind/{name}", kind) for name, kind in stateful.items()}
     return [
         Difference(name, f"{name}: saved {saved[name]}, now {kind}", frozenset({name}))
@@ -162,8 +166,9 @@ def _compare_optimizer(
         return []
     if saved["kind"] != kind:
         return [Difference(name, f"{name}: saved {saved['kind']}, now {kind}", frozenset({name}))]
+    # If training has regrouped the parameters, "began" has the initial groups. Loading then repeats the regrouping.
     if groups == saved.get("began"):
-        return []  # loading reapplies the regrouping that happened during training
+        return []
 
     old = [group["names"] for group in saved["groups"]]
     if len(old) != len(groups):

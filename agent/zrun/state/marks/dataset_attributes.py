@@ -1,8 +1,8 @@
 """Saves the attributes of a dataset that change while it is read, such as a cursor of its own.
 
-Unlike a sampler, a dataset also holds its data, caches and open files. A number may describe those, as the index of the
-open shard does, and would be wrong without them. So the changes are restored either all or not at all, and what is left
-out is listed in the resume point.
+A dataset also holds its data, caches and open files, which cannot be saved. Say that reading has changed both
+`shard_index` and the open `shard_file`. Restoring only the index would leave it at odds with the file. So the changes
+are restored either all or not at all, and the user is told what is left out.
 
 A *signature* is a cheap value that changes when the attribute does. A save stores `pack(changes())`, which is one
 string, and a resume passes that string to `restore`.
@@ -37,7 +37,7 @@ _first_seen: Final[dict[int, tuple[dict[_Key, Any], Changes]]] = {}
 def nested_datasets(dataset: Any) -> list[Any]:
     """Return the dataset and those that it wraps, except for wrapped streams that have their own state_dict()."""
     datasets = [dataset]
-    for owner in datasets:
+    for owner in datasets:  # grows during the iteration
         for value in attributes_of(owner).values():
             items = [value]
             if type(value) in (list, tuple):
@@ -56,8 +56,7 @@ def _restores_itself(dataset: Any) -> bool:
 class DatasetAttributes:
     """Compares the rank's copy of a dataset with how this process first saw it.
 
-    `changes` looks at every attribute. `changes_before_read` is cheap, because it copies only those that `changes`
-    has found. Both return None if a change cannot be saved.
+    A loader's workers have copies of their own, which this class does not see.
     """
 
     def __init__(self, dataset: Any) -> None:
@@ -86,6 +85,7 @@ class DatasetAttributes:
         }
 
     def changes(self) -> Changes | None:
+        """Look at every attribute, and return copies of the changed ones, or None if any of those cannot be saved."""
         attributes = self._attributes().items()
         changed = {key: value for key, value in attributes if _signature(value) != self._signatures.get(key)}
         if all(map(_is_restorable, changed.values())):
@@ -94,12 +94,18 @@ class DatasetAttributes:
             return deepcopy(changed)
 
         self._changed = None
+        # A stream with its own state_dict() is saved through that, so nothing of it counts as missing.
         if not _restores_itself(self._datasets[0]):
             keys = [key for key, value in changed.items() if is_plain_data(value)]
             self.missing = [self._full_name(number, name) for number, name in keys]
         return None
 
     def changes_before_read(self) -> Changes | None:
+        """A cheap form of `changes`, for use before each batch: copy only the attributes that it last found changed.
+
+        Returns None if there are none, or if they are not small plain data. A stream also gives None, because its
+        attributes are saved only between epochs.
+        """
         if self.is_stream or not self._changed:
             return None
         attributes = self._attributes()
@@ -139,6 +145,7 @@ class DatasetAttributes:
 
     def _set(self, number: int, name: str, value: Any) -> None:
         dataset = self._datasets[number]
+        # `updated` overwrites a container or tensor in place, since the script may hold another reference to it.
         set_attribute(dataset, name, updated(attributes_of(dataset).get(name), value))
 
 
@@ -162,7 +169,7 @@ def _is_restorable(value: Any) -> bool:
 
 
 def _exact_signature(value: Any) -> Any:
-    """Return None unless the value is plain data, and small enough to be saved."""
+    """Return a signature of the whole value, or None unless it is plain data and small enough to be saved."""
     if type(value) in SCALARS and not isinstance(value, (str, bytes)):
         return type(value), repr(value)
     if packing.fits(value, _MAX_BYTES):
@@ -171,15 +178,17 @@ def _exact_signature(value: Any) -> Any:
 
 
 def _signature(value: Any) -> Any:
-    """Return a value that changes with the attribute. Large values are sampled, and objects are entered only once."""
+    """Return a value that changes with the attribute. For large data and for objects, it may miss a change."""
     if (exact := _exact_signature(value)) is not None:
         return exact
     if issubclass(type(value), Dataset):
-        return id(value)
+        return id(value)  # the attributes of nested datasets are compared separately
     if is_plain_data(value):
+        # This is large data, so only a sample is hashed. A tensor's version counts its changes in place.
         return id(value), len(value), version_of(value), sampled_digest(value)
     if type(value) in (list, dict):
         return id(value), len(value)
+    # Of any other object, look only at the direct attributes.
     members = tuple(dict_of(value).values())
     return id(value), [_member_signature(member) for member in members]
 

@@ -55,7 +55,7 @@ def nested_streams(owner: Any) -> dict[str, Any]:
     """Return the owner and the streams inside it, by their path."""
     streams = [("", owner)]
     known_ids = {id(owner)}
-    for path, stream in streams:
+    for path, stream in streams:  # grows during the iteration
         for name, inner in inner_streams(stream).items():
             if id(inner) not in known_ids:
                 known_ids.add(id(inner))

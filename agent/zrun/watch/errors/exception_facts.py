@@ -88,6 +88,7 @@ def _name_types(kind: type) -> frozenset[str]:
 
 def _name_type(module: str, name: str) -> str:
     package = module.partition(".")[0]
+    # The errors of the package httpx2 get the same names as those of httpx, so that one rule covers both.
     return f"{'httpx' if package == 'httpx2' else package}.{name}"
 
 

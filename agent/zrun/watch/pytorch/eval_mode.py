@@ -1,11 +1,7 @@
 """Detects evaluation phases from `model.eval()` and `model.train()` on the model that is being trained.
 
-That is a module with more than half of some optimizer's parameters, which excludes a frozen teacher or a single layer.
-Optimizer steps and framework events take precedence. No evaluation starts after training, because no `model.train()`
-would end it.
-
-Wrapping `Module.train` only during an evaluation would recompile code that calls it, so it stays wrapped. The exception
-is a framework's training: it declares its evaluations, and Trainer calls `train` on every layer in every step.
+Only a module with more than half of some optimizer's parameters counts, so a call on a frozen teacher or on a single
+layer is ignored. An optimizer step or a framework's own event overrides the phase that is detected here.
 """
 
 from functools import partial
@@ -33,6 +29,7 @@ def on_eval(observers: Observers, model: Any) -> None:
     """Enter the phase `eval` if `model` is the one that is being trained."""
     rank = observers.rank
     steps = observers.optimizers
+    # Only a step can turn into an evaluation. After the training, no `model.train()` would come to end it.
     if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
         rank.part(_TrainHook).attach()
         rank.enter_phase(Phase.EVAL)
@@ -40,7 +37,11 @@ def on_eval(observers: Observers, model: Any) -> None:
 
 
 class _TrainHook:
-    """Observes `Module.train`, except from a framework's first step until `on_eval` next begins an evaluation."""
+    """Ends the phase `eval` when the script calls `model.train()`.
+
+    The hook normally stays on `Module.train` all the time, because each change of that method would make torch.compile
+    recompile the code that calls it. Only under a framework does it remove itself, until `on_eval` attaches it again.
+    """
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -69,6 +70,8 @@ class _TrainHook:
             if mode and self._training.in_training_thread() and _is_trained(steps, model):
                 steps.end_evaluation()
         elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:
+            # A framework reports its evaluations itself. And Trainer calls `train` on every layer in every step, so the
+            # hook would only cost time.
             assert self._installed is not None
             train_patches, _guard = self._installed
             train_patches.remove()

@@ -2,7 +2,8 @@
 
 The host runs ahead of the device, so a failed kernel may surface many steps later. One event per step bounds the
 range of steps that can have caused it. The next attempt synchronizes after each step of that range, which makes the
-error surface in its own step. Events are queried only on the training thread between steps, never during a capture.
+error surface in its own step. Events are queried only on the training thread between steps, and so never while a CUDA
+graph is being captured.
 """
 
 from collections import deque

@@ -1,7 +1,10 @@
 """Decides whether a process that the script starts is a worker, and collects what it needs from the script's rank.
 
 A *worker* is one that is likely to train: that of mp.spawn, or a multiprocessing.Process with the script's own code.
-The workers that are alive at one time are a *generation*. So each call of mp.spawn begins a new one.
+Any other process is a *helper*, such as a DataLoader's. The workers that are alive at one time are a *generation*. So
+each call of mp.spawn begins a new one.
+
+A worker gets a WorkerStart, with which it can report to the agent and have its saves followed like the script's own.
 """
 
 import sys
@@ -24,6 +27,8 @@ _HELPER_PACKAGES: Final = ("multiprocessing.", "concurrent.", "torch.")
 
 
 class NewWorkers:
+    """Runs in the script's process, and builds the WorkerStart of each process that the script is about to start."""
+
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._trained_until: int | None = None
@@ -33,7 +38,7 @@ class NewWorkers:
         """Count `process` into a generation and return what it needs, or return None if it is no worker."""
         rank = self._rank
         is_from_mp_spawn = joining.is_from_torch_spawn(process)
-        # The children of the script's forks, and of a script with a torch process group or a Session, are helpers.
+        # A fork of the script (`rank.child`) starts only helpers. So does a script with a process group or a Session.
         if rank.child or script_children.has_group_or_session(rank):
             return None
         if not (is_from_mp_spawn or self._may_train(process)):
@@ -47,8 +52,10 @@ class NewWorkers:
             self.prepare_any_child(),
             # Unique across the job: with two ranks, rank 0's workers are 0, 2, 4 and rank 1's are 1, 3, 5.
             rank=len(script_children.workers) * rank.world_size + rank.rank,
+            # A lone script that calls mp.spawn is its own launcher, so its workers must not inherit zrun's RANK etc.
             variables=launcher_variables.as_under_python() if is_from_mp_spawn and rank.world_size == 1 else {},
-            # If the script runs in several ranks of this node, all but the first may be duplicating a training.
+            # If several ranks of this node run the script, each starts its own workers. Those of every rank but the
+            # first may then be duplicating the same training.
             is_copy=own_group.is_further_rank() and runs_user_code,
         )
 
@@ -59,8 +66,8 @@ class NewWorkers:
     def trains_alone(self) -> bool:
         """Whether the script does the training itself, so that its children can only be helpers.
 
-        That shows in its steps, unless it took them as rank 0 of a group with its children (`has_own_peers`). A fork of
-        the script has no heartbeat, and its children count as helpers too.
+        It does once it has completed a step, unless it took that step as rank 0 of a group with its own children
+        (`has_own_peers`). The answer is also True in a fork of the script, which has no heartbeat.
         """
         rank = self._rank
         return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
@@ -68,8 +75,10 @@ class NewWorkers:
     def _begin_generation(self) -> None:
         tracker = find_tracker()
         if script_children.workers:  # the previous generation has ended
+            # Each generation gets its own prefix in the rendezvous store, so that it reads no stale keys.
             launcher_variables.store.generation += 1
         script_children.workers.clear()
+        # The new workers continue the step count of the earlier ones, which the tracker of saves can look up.
         if tracker is not None:
             with tracker.paused():
                 self._trained_until = tracker.resumption.last_step_of_attempt()

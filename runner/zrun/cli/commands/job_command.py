@@ -36,6 +36,7 @@ def _make_command(function: Callable[..., int], *, follows_launch: bool) -> clic
 
     command = click.command()(job_argument(with_target))
     coordinator_option(command)
+    # Add --json, unless the function has declared that option itself.
     if "as_json" in inspect.signature(function).parameters.keys() - {parameter.name for parameter in command.params}:
         json_option(command)
     return command

@@ -27,9 +27,12 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.strings.redact import Redactor
 
+# Two messages that the host may print when the command has ended.
 NO_LAUNCH: Final = "the command reached no launcher that zrun took over, so zrun saw no steps and saved nothing"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
+
 GRACE_S: Final = 120.0
+"""How long the command's processes get to exit after a signal, before they are killed."""
 JOIN_S: Final = 120.0
 """How long the script's processes get to form a group, before zrun warns that it does not watch them."""
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
@@ -59,7 +62,7 @@ def signal_command(number: int) -> list[Proc]:
     """Send a signal to the command's processes, parents first, and return them.
 
     A shell that traps the signal would go on to its next line. So shells get SIGVTALRM instead, which scripts do not
-    trap, and at which bash still runs its EXIT trap.
+    trap, and at which bash still runs its EXIT trap. Each process's start time guards against a reused pid.
     """
     processes = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
     for proc in processes:
@@ -196,7 +199,8 @@ def _has_job(pid: int) -> bool:
 def _is_zrun(pid: int) -> bool:
     """Whether the process runs one of zrun's modules, after any number of the interpreter's options."""
     modules = [module for option, module in pairwise(_words(pid)) if option == "-m"]
-    # A fork of the script has this command line too. ADDED_RANK marks a real rank, which rank 0 has started.
+    # A rank that the script has started is watched. Its command line is not enough to tell, because a mere fork of
+    # the script shows `-m zrun.worker` too. Only the rank has the variable ADDED_RANK.
     if "zrun.worker" in modules and os.fsencode(env.ADDED_RANK) in procfs.environ(pid):
         return True
     return any(module.startswith(_OWN_MODULES) for module in modules)

@@ -185,13 +185,16 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
 
     value = _get(owner, name)
     if hook.kind is Kind.ATTRIBUTE:
-        # An instance's attribute is not on the class, so look for its name in the constructor's code too.
+        # An instance's attribute is not on the class, so look for its name in the constructor's code too. Also look in
+        # the class's annotations, because torch.compile replaces the constructor of nn.Module.
         code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
-        is_declared = name in getattr(owner, "__annotations__", ())  # torch.compile replaces Module.__init__
+        is_declared = name in getattr(owner, "__annotations__", ())
         return value is not _ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
 
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False
+    # A _WatchedMethod is a method that zrun has already hooked. A static method is ruled out, because its wrapper
+    # would be a plain function, and so would be passed `self`.
     return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
 
 
@@ -199,7 +202,10 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
 
 
 class _WatchedMethod:
-    """Calls `choose` when the method is looked up. Unlike a wrapper, it appears in no stack or traceback."""
+    """A descriptor that takes a method's place. Each lookup gives `choose(method)`, or the method if that is None.
+
+    Unlike a wrapper, it has returned before the method runs, and so appears in no stack or traceback.
+    """
 
     def __init__(self, choose: Callable[[Any], Any], method: Any) -> None:
         self._choose = dynamo.hidden(choose)
@@ -218,12 +224,8 @@ class Patches:
     Attaching to a target that is missing or turned off does nothing. A target that the table does not declare for this
     feature raises KeyError.
 
-    `around("GradScaler.step", hook)`, for example, goes like this:
-
-    1. `replace` looks up the original method, and passes it to `make`, a function that returns its replacement.
-    2. Here `make` is `_wrap_once`. Through `dynamo.wrap`, it builds a function that calls `hook(original, ...)`. If the
-       method contains this hook already, it returns the method itself, and nothing changes.
-    3. `_set` stores the replacement in the class. `_wrap` keeps `make`, so that `renew` can repeat these steps.
+    For example, after `around("GradScaler.step", hook)`, the script's `scaler.step(optimizer)` calls
+    `hook(original, scaler, optimizer)`. `around`, `observe` and `on_lookup` all build on `replace`.
     """
 
     def __init__(self, feature: Feature, module: Any = None, unused: Collection[str] = ()) -> None:
@@ -259,6 +261,7 @@ class Patches:
         self._wrap(target, partial(_wrap_once, partial(dynamo.observed, guard=guard), observer), on)
 
     def _wrap(self, target: str, make: Callable[[Any], Any], on: object) -> None:
+        """Replace the target with `make(original)`, and keep `make` so that `renew` can do that again."""
         self.replace(target, make, on=on)
         if on is None:
             self._wrappers.append((target, make))
@@ -300,7 +303,7 @@ class Patches:
             for module_name, module in list(sys.modules.items()):
                 if type(module) is not ModuleType or module.__dict__.get(name) is not original:
                     continue
-                # This test comes last because it is slow, and there are thousands of modules.
+                # Built-in modules, such as `posix` behind `os`, keep the original. This slow test comes last.
                 if module_name not in sys.builtin_module_names:
                     self._set(module, name, replacement)
 
@@ -336,7 +339,7 @@ class Patches:
 
 
 def _wrap_once(wrap: Callable[[Any, Any], Any], hook: Callable[..., Any], original: Any) -> Any:
-    """Wrap `original` with `hook`, unless that has been done. Each wrapper lists the hooks that it contains."""
+    """Return `wrap(original, hook)`, or `original` itself if it is a wrapper that already contains this hook."""
     contained_hooks = getattr(original, _WRAPPERS, ())
     if hook in contained_hooks:
         return original

@@ -1,6 +1,8 @@
 """Every hook that zrun places in a rank's process, grouped into the features that need them.
 
-This is only data. `patches.py` installs it, and `zrun doctor`, `disable_hooks` and the reference page read it.
+A hook is one place in a library at which zrun's code runs. A feature is a set of hooks that are switched on or off
+together. This is only data. `patches.py` installs it, and `zrun doctor`, `disable_hooks` and the reference page read
+it. The entries are independent of each other unless they say `needs`, so look up just the one that you want.
 """
 
 from dataclasses import dataclass
@@ -67,8 +69,9 @@ class Feature:
     """What happens while the feature is off."""
     hooks: tuple[Hook, ...]
     needs: tuple[str, ...] = ()
+    """The names of other features. It is off if any of them is."""
     layer: Layer = Layer.WATCH
-    """The last layer that it needs."""
+    """The highest of the layers watch, restart, state and capture that it uses."""
     essential: bool = False
     """What the script asked for cannot work without it, so `all` leaves it on."""
     on_device: bool = False
@@ -92,6 +95,7 @@ class Feature:
 def _hooks(
     targets: str, purpose: str, kind: Kind = Kind.WRAPPER, *, prefix: str = "", required: bool = True
 ) -> tuple[Hook, ...]:
+    """Return one hook for each of the space-separated `targets`, with `prefix` in front of each."""
     return tuple(Hook(prefix + target, purpose, kind, required) for target in targets.split())
 
 
@@ -99,6 +103,7 @@ def _phases(targets: str, phase: str) -> tuple[Hook, ...]:
     return _hooks(targets, f"Reports the phase `{phase}`", required=False)
 
 
+# Modules, sentences and hooks that several entries share.
 _OPTIMIZER: Final = ("torch.optim.optimizer",)
 _LOADER: Final = ("torch.utils.data.dataloader",)
 _STAGE: Final = ("torch.distributed.pipelining.stage",)
@@ -131,6 +136,7 @@ _TRAIN: Final = (
     Hook("skip_first_batches", "Keeps the shuffled order of a resumed epoch", required=False, versions="<5"),
 )
 
+# The features on Python's standard library.
 _PYTHON: Final = (
     Feature(
         "thread-errors",
@@ -301,6 +307,7 @@ _PYTHON: Final = (
     ),
 )
 
+# The features on torch.
 _TORCH: Final = (
     Feature(
         "steps",
@@ -666,6 +673,7 @@ _TORCH: Final = (
     ),
 )
 
+# The features on frameworks and other libraries.
 _LIBRARIES: Final = (
     Feature(
         "safetensors-files",
@@ -971,6 +979,7 @@ _LIGHTNING_LAUNCHERS: Final = tuple(
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
 )
 
+# The features that take over a launch, or take in the ranks that a script starts.
 _LAUNCHERS: Final = (
     Feature(
         "commands",
@@ -1107,6 +1116,7 @@ _LAUNCHERS: Final = (
 )
 """worker/command and worker/spawned install these, also in the processes below a command."""
 
+# Most of these have no installer. The code that needs one, such as `Session`, installs it with `patches.acquire`.
 _ON_REQUEST: Final = (
     Feature(
         "trainer-callback",

@@ -51,7 +51,9 @@ def _refers_to(pickled: bytes, key: str) -> bool:
     if len(key).to_bytes(4, "little") + key.encode() not in pickled:
         return False
 
-    arguments: deque[object] = deque(maxlen=4)  # at a reference: those of the key, device, size and tuple
+    # A reference ends with five opcodes: the key, the device, the size, TUPLE and BINPERSID. So at BINPERSID, the key
+    # is the oldest of the last four arguments.
+    arguments: deque[object] = deque(maxlen=4)
     for opcode, argument, _ in pickletools.genops(pickled):
         if opcode.name == "BINPERSID" and arguments[0] == key:
             return True

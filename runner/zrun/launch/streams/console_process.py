@@ -41,6 +41,7 @@ class ConsoleProcess:
     def __init__(self, listener: socket.socket, control: socket.socket, layout: Layout) -> None:
         # stdout and stderr are *merged* if they are the same file or terminal.
         merged = identify_file(console.STDOUT) == identify_file(console.STDERR)
+        # The keys of NAMES are the descriptors of stdout and stderr.
         self._greeting = json.dumps(layout.channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
         self._router = Router(layout, merged=merged)
 

@@ -1,15 +1,10 @@
 """Connects `ResumeMachine`, which decides whether a restarted script has loaded its checkpoint, to the running script.
 
-A read of a checkpoint before the first step is a resume. A script may also take a few steps first, a *warm-up*, after
-which a read counts once the weights are those of the save. If the script trains without loading, zrun reports that, or
-raises a *refusal*: an error that has the script restarted in another way. The collaborators are:
+Ordinarily, the script reads a checkpoint before its first step, and that read counts as its resume. A script may also
+take a few steps first, a *warm-up*, and load afterwards. Such a read counts once the weights are those of the save.
 
-    tracker    sees the script's file operations, and calls `read`, `first_step`, `before_update` and `before_save`
-    ledger     the job's log of saves and loads, to which all ranks append
-    evidence   looks up reads and saves in the ledger
-    handover   knows which checkpoint zrun has passed to the script, and whether it has another value to try
-    output     knows whether zrun has renamed the script's output folder
-    verifier   compares the weights with a sample from the save; they are `comparable` if that can be done right now
+If the script trains without loading, zrun reports that it has started over. Or zrun raises a *refusal*: an error that
+has the script restarted in another way, such as with another value for its resume option.
 """
 
 from dataclasses import replace
@@ -35,8 +30,11 @@ from zrun.watch.steps.training import StepSource, training_of
 class Resumption:
     """Turns the script's reads, steps, saves and end into events, and carries out the machine's actions.
 
-    Each process has its own. The ranks, and the workers that the script starts, learn of each other's loads from the
-    ledger. The tracker reports what the script does under its guard, with its file events paused.
+    The Tracker, which sees the script's file operations, calls `read`, `first_step`, `before_update` and `before_save`.
+    It ignores the files that are accessed during these calls.
+
+    Each process has its own Resumption. The ranks, and the workers that the script starts, learn of each other's loads
+    from the *ledger*, the job's log of saves and loads.
     """
 
     def __init__(
@@ -52,10 +50,14 @@ class Resumption:
         self._rank = rank
         self._ledger = ledger
         self._handover = handover
+        """Knows which checkpoint zrun has passed to the script, and whether there is another value to try."""
         self._evidence = evidence
+        """Looks up reads and saves in the ledger."""
         self._output = output
+        """Knows whether zrun has renamed the script's output folder."""
         self._training = training_of(rank)
         self._verifier = verifier_of(rank)
+        """Compares the weights with a *reference*, a sample of them that was taken at the save."""
         if self.checkpoints:
             self._verifier.look_for_resume()
 
@@ -85,7 +87,7 @@ class Resumption:
 
     @property
     def loaded_save(self) -> SaveId | None:
-        """The save whose weights the script has before any step."""
+        """The newest save that the script has read, or None once its workers have trained beyond that."""
         return None if self._workers_stepped else self._evidence.newest_save_read
 
     def has_resumed(self) -> bool:
@@ -109,9 +111,10 @@ class Resumption:
     # What the script does
 
     def read(self, path: Path, place: Path) -> None:
-        """Call for each read while `awaits_read`. The file's `place` differs from `path` if its folder is renamed."""
+        """Call for each read while `awaits_read`. The ledger knows the file as `path`, and it is now at `place`."""
         has_stepped = self.stepped
         is_recorded = self._evidence.record_read(path, place, has_stepped=has_stepped)
+        # A read after a step is only recorded. `find_resume` judges it later, by the weights.
         if is_recorded and not has_stepped:
             self._handle(events.LoadSeen())
 
@@ -128,7 +131,7 @@ class Resumption:
             self._end_warm_up(DecisionPoint.SAVE, comparable=self._training.in_training_thread())
 
     def script_ended(self, error: BaseException | None) -> BaseException | None:
-        """Return the error to report in place of `error`, if any; see `Handover.refusal`."""
+        """Return an error to report in place of `error`, such as a refusal, or None to let the script's end stand."""
         succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
         try:
             if self.stepped:
@@ -150,7 +153,7 @@ class Resumption:
         return None
 
     def _end_warm_up(self, occasion: DecisionPoint, *, comparable: bool) -> None:
-        """Decide between two updates, after a last look at the reads."""
+        """Decide now whether the script has resumed. `comparable` says that its weights can be read at this moment."""
         resume = self.find_resume(comparable=comparable)
         if resume is not None:
             self._verifier.check_now(resume, comparable=comparable)
@@ -177,6 +180,7 @@ class Resumption:
         if None not in reads:  # the weights of each save are known
             newest_first = sorted(filter(None, reads), reverse=True)
             resume = self._describe_own_resume(reads[newest_first[0]], newest_first)
+            # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
             if comparable and (resume.by_zrun or resume.after_warm_up):
                 weights_differ = not self._verifier.is_loaded(resume)
 
@@ -185,7 +189,10 @@ class Resumption:
         return resume if is_accepted else None
 
     def _find_resume_from_lookalike(self) -> Resume | None:
-        """If the set-up has read another checkpoint than it was given, expect the weights of the given one."""
+        """Handle a set-up that has not read the checkpoint that zrun passed, but another file with a similar name.
+
+        Return a resume from the passed checkpoint, so that the verifier finds out whether the weights are the same.
+        """
         checkpoint = self._handover.passed
         if checkpoint is None or not self._evidence.has_read_lookalike or self.stepped:
             return None
@@ -198,12 +205,13 @@ class Resumption:
     # What zrun chooses for a framework or a captured loop
 
     def expect(self, checkpoint: Path, reload: Reload | None) -> None:
-        """Have the verifier check the coming resume from `checkpoint`."""
+        """Have the verifier check the coming resume from `checkpoint`, and call `reload` if the weights differ."""
         save = self._evidence.newest_save_in(checkpoint)
         save_ids = [] if save is None else [save]
         resume = self._evidence.describe_resume(str(checkpoint), save_ids, by_zrun=True, after_warm_up=self.may_warm_up)
 
-        # The checkpoint of a script's later training has only that training's steps, and the ledger has the job's.
+        # Say that a script has trained for 100 steps, and saved at step 20 of a second training. The checkpoint says
+        # 20, but the job must continue from the ledger's 120. All nodes can do so only if they share that ledger.
         if save is not None and 0 < self._training.step < save.step and self._handover.is_shared(save.attempt):
             self._training.continue_after(save.step)
             resume = replace(resume, of_later_training=True)
@@ -229,7 +237,7 @@ class Resumption:
         return history.last_step(self._ledger.read(), self._rank.attempt)
 
     def follow_earlier_stage(self, step: int) -> None:
-        """Call in a worker if other processes of this attempt have trained until `step`, and so have decided."""
+        """Call in a worker if earlier processes of this attempt have trained until `step`, which settles the resume."""
         self._learn_of_other_ranks()
         self._handle(events.DecidedByOthers())
         self.checkpoints.clear()
@@ -240,6 +248,7 @@ class Resumption:
         ledger_events = self._evidence.events_of_attempt()
         if "option-failed" in ledger_events:  # the resume option that zrun filled in did not work in a worker
             return self._handover.refusal(error, has_read=False)
+        # Decide here only if no worker has read a checkpoint, or has already reported that it ignored one.
         if succeeded and self.awaits_read and ledger_events.isdisjoint({"read", "ignored"}):
             self._decide(DecisionPoint.END)
         return None
@@ -257,6 +266,7 @@ class Resumption:
         return response
 
     def _answer(self, question: actions.Question) -> None:
+        """Look up what the machine has asked for, and pass the answer to it as a new event."""
         match question:
             case actions.AssessLaterLoad():
                 is_possible = self.awaits_load() and self._evidence.may_load_later()
@@ -266,7 +276,7 @@ class Resumption:
             case actions.FindIgnoredCheckpoint(occasion):
                 checkpoint = self._evidence.find_ignored_checkpoint()
                 if checkpoint is not None:
-                    # The job may have fewer ranks now than when the file was written.
+                    # The file belongs to the rank that wrote it. The modulo finds an owner if the job has shrunk since.
                     owner = self.checkpoints[checkpoint].rank % self._rank.world_size
                     self._handle(events.CheckpointIgnored(checkpoint, occasion, is_own_file=owner == self._rank.rank))
             case actions.SeekAnotherWay(path):
@@ -280,7 +290,7 @@ class Resumption:
             case actions.RecordLateLoad():
                 self._ledger.append("warmed-up")
             case actions.RecordRestore():
-                self._training.protection.is_due = True  # has the agent told anew how the job is protected
+                self._training.protection.is_due = True  # the rank must report again how the job is protected
                 self._verifier.expect(None)
                 self._ledger.append("resumed")
 
@@ -300,6 +310,7 @@ class Resumption:
                 raise error
 
     def _continue_unchecked(self) -> None:
+        """Continue the step count from the save that was read, although its weights cannot be verified."""
         step = self._evidence.newest_step_read()
         if step is not None:
             optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.stepped)

@@ -40,7 +40,7 @@ class Names(NamedTuple):
 
     def load(self, instruction: dis.Instruction) -> Any:
         """Return the value that a load instruction pushes."""
-        name = instruction.argval
+        name = instruction.argval  # for a constant, this is the value itself
         if instruction.opname == "LOAD_CONST":
             return name
         if instruction.opname == "LOAD_COMMON_CONSTANT" and isinstance(name, type):

@@ -28,7 +28,8 @@ _MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, Fault
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
     """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
-    # Both attempts must have followed the user's latest launch or resume. Before V2, ranks were never moved.
+    # Both attempts must have followed the user's latest launch or resume, which came after attempt `launched_after`.
+    # Jobs that were journaled under a policy before V2 never move ranks.
     if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
         return None
 
@@ -47,14 +48,16 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
     step = _failed_step(incident)
     # The node has failed at the same step again, or has got no further than an earlier attempt.
     reproducible = step == _failed_step(previous_incident) or attempt.completed <= attempt.best_before
-    # A job that still advances is not worth moving if that would discard its only snapshots.
+    # Otherwise the failure is sporadic, and the job still advances. Then move only if it looks like bad hardware, and
+    # if the attempt has several nodes (`assignments`). Leaving a job's only node would discard all its snapshots.
     if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
         return None
 
-    # Do not move again until the job has passed the last move's step, nor twice for one sporadic failure.
     last_move = job.spent.move
+    # The last move is still being tested until the job has completed its step.
     if last_move is not None and job.best_step < last_move.step:
         return None
+    # A sporadic failure gets only one move.
     if last_move is not None and not reproducible and last_move.same_as == verdict.same_as:
         return None
     # The step to complete elsewhere is the failed one, but at least one that the job has never completed.
@@ -103,5 +106,6 @@ def _sole_culprit(incident: Incident) -> str | None:
 
 
 def _failed_step(incident: Incident) -> int:
+    """Return the step of the root cause's failure, or else of the suspected hang, or 0 if neither has one."""
     source = (incident.verdict.failure if incident.verdict else None) or incident.suspected
     return (source.step if source else 0) or 0

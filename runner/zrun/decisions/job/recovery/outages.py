@@ -5,8 +5,9 @@ with `attribute_to_outage`, and restart_policy.py then asks `decide_wait`. By de
 first, after 20 s once the outage has lasted a minute, and never later than after 120 s.
 
 An outage begins with the first attempt that it ends, and is over once the job gets further than before. Both times are
-read from the attempts of the launch, so the only state is `Incident.waited`. After `restart.outage_wait`, the failures
-count like crashes. A job without any step gets less than a minute, because the server's address may simply be mistyped.
+derived from the job's attempts. The only extra state is `Incident.waited`, which marks a failure that was waited out.
+
+Once an outage has lasted `restart.outage_wait`, its failures count like crashes.
 """
 
 from dataclasses import dataclass, replace
@@ -28,8 +29,7 @@ DEFAULT_DELAY: Final = Backoff(2.0, 120.0)
 _DELAY_SHARE: Final = 1 / 3
 """The delay is this share of the outage so far, which bounds the time lost after its end."""
 _STEPLESS_LIMIT_S: Final = 40.0
-"""A job without a step gets a third or later attempt only if that would end within this time of the first one's
-start."""
+"""How long a job that has never taken a step keeps trying, from the start of the outage's first attempt."""
 _SET_UP_FAILURES: Final = frozenset(
     {
         FailureKind.RAISED,
@@ -61,12 +61,13 @@ class Wait:
 
 
 def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> Verdict:
-    """Return the verdict as an outage, if its error shows one, or if it ends a set-up while one lasts.
+    """Return the verdict with the fault class OUTAGE if an outage has caused the failure, and otherwise unchanged.
 
-    Libraries disguise an outage, for example as a missing file or an empty dataset.
+    Usually the error shows that, in `failure.outage`. But libraries also disguise an outage, for example as a missing
+    file or an empty dataset. So during an outage, the failure of a set-up that has worked before counts too.
     """
     failure = verdict.failure
-    # A failure beyond WEAK is never a cause: the rank has only lost a peer, or zrun has ended it.
+    # A weight above WEAK marks a secondary failure: the rank has only lost a peer, or zrun has ended it.
     if failure is None or verdict.fault is not FaultClass.CRASH or weigh(failure) > Weight.WEAK:
         return verdict
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
@@ -78,6 +79,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
         why = _DISGUISED_REASON
     else:
         return verdict
+    # `because` lists the reasons for the user. The main one stays first.
     return replace(verdict, fault=FaultClass.OUTAGE, because=(*verdict.because[:1], why, *verdict.because[1:]))
 
 
@@ -109,14 +111,16 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
 
 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
-    """Decide the wait of a job that has never taken a step; see `_STEPLESS_LIMIT_S`."""
+    """Decide the wait of a job that has never taken a step. It is short, since a server's address may be mistyped."""
     first_attempt = next(iter(_earlier_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
-    # The longest delay after which another attempt of the same length would still end in time.
+    # The longest delay after which another attempt of the same length would still end in time. If the first attempt
+    # began at 0 s, and this one has run from 14 s to 24 s, that is 40 - 24 - 10 = 6 s.
     room_s = first_attempt.ordered_at + _STEPLESS_LIMIT_S - incident.opened_at - attempt_s
     if first_attempt is attempt:  # one lost request must not end a job, however long its set-up takes
         room_s = delay_s
 
+    # The delay may be cut to fit, but not to less than a second.
     if room_s < min(delay_s, 1.0):
         return Wait(None, f"zrun waits no longer for {awaited}, because the job has never taken a step")
     delay_s = min(delay_s, room_s)
@@ -140,7 +144,7 @@ def advise_on_outage(job: Job, incident: Incident) -> str:
 
 
 def may_blame_data(incident: Incident, failure: Failure) -> bool:
-    """Return whether a failure counts against its sample or batch. That of an outage does only after the wait."""
+    """Return whether a failure counts against its sample or batch. It does not while zrun waits out an outage."""
     if incident.verdict is not None and incident.verdict.fault is FaultClass.OUTAGE:
         return not incident.waited
     return failure.outage is None
