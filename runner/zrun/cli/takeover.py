@@ -129,13 +129,7 @@ def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> N
 def _read_launch(launch: Launch, context: CommandContext) -> Request:
     """Return the job that does what the launcher would have done. Raises Wrong, SpecError or UsageError."""
     variables = {name: value for name, value in env.snapshot().items() if name != "PYTHON_EXEC"}
-    # The Translation collects the job's fields.
-    translation = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
-    if launch.python != sys.executable or is_installed_apart():
-        translation.environment = variables | {"PYTHON_EXEC": launch.python}
-    python_path = ":".join(entry for entry in launch.python_path.split(":") if not entry.endswith(_RANK_PATH))
-    if python_path != env.get("PYTHONPATH"):
-        translation.set("env.PYTHONPATH", python_path)
+    translation = _begin_translation(launch, variables)
 
     if launch.is_single:
         options = {}
@@ -154,6 +148,20 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     secrets_override = f"secrets={json.dumps(context.fields['secrets'])}"
     request = torchrun_form.read_command(options, [secrets_override], program, translation)
     return replace(request, spec=_inherit(request.spec, context.fields, launch))
+
+
+def _begin_translation(launch: Launch, variables: dict[str, str]) -> Translation:
+    """Return the Translation that collects the job's fields, with the ranks' interpreter and PYTHONPATH filled in."""
+    translation = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
+    # As for torchrun, PYTHON_EXEC names the ranks' interpreter. It is left out if that is zrun's own, unless pipx or
+    # `uv tool` has installed zrun in an environment apart from the user's.
+    if launch.python != sys.executable or is_installed_apart():
+        translation.environment = variables | {"PYTHON_EXEC": launch.python}
+
+    python_path = ":".join(entry for entry in launch.python_path.split(":") if not entry.endswith(_RANK_PATH))
+    if python_path != env.get("PYTHONPATH"):
+        translation.set("env.PYTHONPATH", python_path)
+    return translation
 
 
 def _options_from_variables(launch: Launch, variables: dict[str, str]) -> dict[str, str]:

@@ -52,18 +52,24 @@ def drive_persist(state: NodeState) -> None:
         return
 
     if state.order.persist > state.persist_taken:
-        state.persist_taken = state.order.persist
-        # The coordinator keeps the time for a write that it has ordered.
-        record.write_until = None
-        # A result with a step means that an earlier write has already produced the checkpoint.
-        if record.write_result is not None and record.write_result.step:
-            end_write(state, record.write_result)  # a second writer would find nothing to report
-        elif not record.is_writing:
-            _start_write(state, "the coordinator has asked for it")
+        _take_request(state, state.order.persist)
     elif state.snapshot is not None and _is_write_untried(state) and (risk := _describe_risk(state)):
-        # The node may have to write its neighbour's part too.
+        # Allow time for twice the bytes: the node may also have to write the mirror that it holds for another node.
         record.write_until = state.now + write_limit_s(2 * state.snapshot.bytes)
         _start_write(state, risk)
+
+
+def _take_request(state: NodeState, request: int) -> None:
+    """Act on a new request of the coordinator. If the writer is already running, its result will be the answer."""
+    record = state.record
+    state.persist_taken = request
+    record.write_until = None  # from now on, the coordinator enforces the deadline
+
+    # A result with a step means that an earlier write has already produced the checkpoint.
+    if record.write_result is not None and record.write_result.step:
+        end_write(state, record.write_result)  # a second writer would find nothing to report
+    elif not record.is_writing:
+        _start_write(state, "the coordinator has asked for it")
 
 
 def _is_write_untried(state: NodeState) -> bool:

@@ -103,7 +103,8 @@ def _locate_in_mount(mount: list[str], controller: str, path: str) -> Path | Non
     fstype = mount[separator + 1]
     options = mount[separator + 3]
 
-    fits = fstype == "cgroup" and controller in options.split(",") if controller else fstype == "cgroup2"
+    is_v1_of_controller = fstype == "cgroup" and controller in options.split(",")
+    fits = is_v1_of_controller if controller else fstype == "cgroup2"
     # ".." appears in the path of a group outside this process's cgroup namespace.
     if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(mounted_cgroup):
         return None

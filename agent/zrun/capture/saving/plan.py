@@ -119,7 +119,7 @@ def read_plan(entry: Entry) -> LoopPlan:
 
 def newest_entry(entries: Sequence[Entry]) -> Entry | None:
     """Return the plan or refusal that decides what a restart does, or None. `entries` are ordered by attempt."""
-    void_attempt = _attempt_that_gave_way_in_vain(entries)
+    void_attempt = _attempt_with_void_refusal(entries)
     refusals = [entry for entry in entries if entry["event"] == REFUSED and entry["attempt"] != void_attempt]
     for refusal in refusals:
         if refusal.get("lasting"):  # the loop can never be resumed
@@ -130,7 +130,7 @@ def newest_entry(entries: Sequence[Entry]) -> Entry | None:
     return max([*refusals, *plans], key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
 
 
-def _attempt_that_gave_way_in_vain(entries: Sequence[Entry]) -> int | None:
+def _attempt_with_void_refusal(entries: Sequence[Entry]) -> int | None:
     """Return the attempt whose refusal no longer counts, if any. That comes about like this:
 
     1. Attempt 2 refuses zrun's state, only because the script has a newer checkpoint of its own (STATE_GAVE_WAY).

@@ -19,7 +19,8 @@ from zrun.capture.script.own_code import OwnCode
 from zrun.core import env
 from zrun.core.ipc.rank_secrets import hide_in_state
 
-_STARTERS: Final = ("threading", "concurrent.")
+_THREADING: Final = ("threading", "concurrent.")
+"""The modules whose frames lie between the start of a thread and the function that it was given."""
 _SECRET: Final = "secret"  # noqa: S105 - no value
 """Stands in for the digest of a variable that holds a declared secret. Such a variable is never compared."""
 _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
@@ -69,8 +70,11 @@ def first_difference(before: Mapping[str, Any], now: Mapping[str, Any]) -> str |
 def check_threads(own: OwnCode) -> None:
     """Raise RefusalError if another thread runs the script's code, because its variables cannot be saved."""
     for thread, innermost in sys._current_frames().items():  # noqa: SLF001 - documented
-        # A library's thread may only be calling back, as for a log line.
-        stack = [frame for frame in frames.callers(innermost) if not frames.module_of(frame).startswith(_STARTERS)]
-        if thread != threading.get_ident() and stack and own.has(frames.module_of(stack[-1])):
+        stack = [frame for frame in frames.callers(innermost) if not frames.module_of(frame).startswith(_THREADING)]
+        if thread == threading.get_ident() or not stack:
+            continue
+        # The last frame is the function with which the thread was started. Only that one counts, because a library's
+        # thread may briefly call the script's code, for example to format a log line.
+        if own.has(frames.module_of(stack[-1])):
             place = syntax.describe_line(stack[-1].f_code.co_filename, stack[-1].f_code.co_firstlineno)
             raise RefusalError(f"another thread runs {place}")

@@ -169,18 +169,8 @@ def match(
 
     for key in _KEYS:
         matches = [training for training in earlier if _agree_in(("signature", *key), training.call, call)]
-        if not matches:
-            continue
-        not_begun = [training for training in matches if training.id not in begun_ids]
-        if len(matches) == len(not_begun) == 1:
-            only_match = not_begun[0]
-            is_exact = key == _EXACT_KEY
-            if is_exact and _may_be_next_iteration(call, only_match, earlier):
-                return None, not_begun
-            # A loose match with a finished training is not enough: the call may be the script's next stage.
-            if is_exact or not only_match.finished or _has_moved(call, only_match):
-                return only_match, []
-        return None, [training for training in not_begun if not training.finished]
+        if matches:
+            return _choose_among(matches, call, earlier, begun_ids, is_exact=key == _EXACT_KEY)
 
     # No training has this signature. One whose hyperparameters were edited still has its line, model and directory.
     edited = replaced(call, earlier, begun_ids)
@@ -188,6 +178,28 @@ def match(
         has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
         if has_same_model and edited.call.timeless == call.timeless:
             return edited, []
+    return None, []
+
+
+def _choose_among(
+    matches: list[TrainingRecord],
+    call: Call,
+    earlier: Sequence[TrainingRecord],
+    begun_ids: Collection[str],
+    *,
+    is_exact: bool,
+) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
+    """Return the result of `match`, given the trainings that agree with the call in one of `_KEYS`."""
+    not_begun = [training for training in matches if training.id not in begun_ids]
+    if len(matches) > 1 or not not_begun:
+        return None, [training for training in not_begun if not training.finished]
+
+    only_match = not_begun[0]
+    if is_exact and _may_be_next_iteration(call, only_match, earlier):
+        return None, [only_match]
+    if is_exact or not only_match.finished or _has_renamed_directory(call, only_match):
+        return only_match, []
+    # A loose match with a finished training is not enough: the call may be the script's next stage.
     return None, []
 
 
@@ -242,7 +254,7 @@ def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequen
     return call.in_loop and training.finished and len(directories) == 1
 
 
-def _has_moved(call: Call, training: TrainingRecord) -> bool:
+def _has_renamed_directory(call: Call, training: TrainingRecord) -> bool:
     """Whether a finished training is this call, in a directory that gets a new name at each start.
 
     Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.

@@ -88,8 +88,9 @@ def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
     here = {*layout.models, *layout.stateful, *layout.optimizers}
     saved = _saved_components(manifest)
     # In a pipeline, names end like `:stage-0-of-2`, and the checkpoint has the components of all stages.
-    if stage := next((match[0] for name in here & saved if (match := _STAGE.search(name))), None):
-        saved = {name for name in saved if name.endswith(stage)}  # the other stages check theirs
+    own_stages = [match[0] for name in here & saved if (match := _STAGE.search(name))]
+    if own_stages:
+        saved = {name for name in saved if name.endswith(own_stages[0])}  # the other stages check theirs
 
     unsaved = [
         Difference(name, f"{name} state missing: it is not in the checkpoint", frozenset({name}))

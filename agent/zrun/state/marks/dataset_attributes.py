@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from torch.utils.data import Dataset, IterableDataset
 
@@ -30,8 +30,17 @@ _Key = tuple[int, str]
 """The number of a dataset among those of `nested_datasets`, and the name of its attribute."""
 Changes = dict[_Key, Any]
 
-_first_seen: Final[dict[int, tuple[dict[_Key, Any], Changes]]] = {}
-"""Each dataset's first signatures and small values, by its id. A dataset may get a new DataLoader in each epoch."""
+
+class _DatasetBaseline(NamedTuple):
+    """A dataset as this process first saw it."""
+
+    signatures: dict[_Key, Any]
+    values: Changes
+    """Copies of the attributes that are small plain data."""
+
+
+_first_seen: Final[dict[int, _DatasetBaseline]] = {}
+"""The baselines by the dataset's id. They are global, because a dataset may get a new DataLoader in each epoch."""
 
 
 def nested_datasets(dataset: Any) -> list[Any]:
@@ -71,11 +80,13 @@ class DatasetAttributes:
         if baseline is None:
             attributes = self._attributes()
             copies = {key: deepcopy(value) for key, value in attributes.items() if _exact_signature(value)}
-            baseline = ({key: _signature(value) for key, value in attributes.items()}, copies)
-            with suppress(TypeError):  # it has no weak references
+            baseline = _DatasetBaseline({key: _signature(value) for key, value in attributes.items()}, copies)
+            # The entry must go with the dataset, whose id may be reused. Without weak references, there is no entry.
+            with suppress(TypeError):
                 weakref.finalize(dataset, _first_seen.pop, id(dataset), None)
                 _first_seen[id(dataset)] = baseline
-        self._signatures, self._initial = baseline
+        self._signatures = baseline.signatures
+        self._initial = baseline.values
 
     def _attributes(self) -> Changes:
         return {

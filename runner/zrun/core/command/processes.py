@@ -110,7 +110,7 @@ class Escapes:
         self._next_look_at = time.monotonic()
         self._reported: set[int] = set()
         self._first_seen: dict[Proc, float] = {}
-        self._host_rank_values = [os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES]
+        self._host_rank_values = {name: os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES}
         """The host's own values of the rank variables. A process that has merely inherited them is no rank."""
 
     def look(self) -> None:
@@ -133,15 +133,15 @@ class Escapes:
     def _is_rank(self, pid: int) -> bool:
         """Whether a launcher has given the process rank variables of its own."""
         variables = procfs.environ(pid)
-        values = [variables.get(name, b"") for name in _RANK_VARIABLES]
-        local_rank, world_size, *_ = values
-        return bool(local_rank and world_size) and values != self._host_rank_values
+        values = {name: variables.get(name, b"") for name in _RANK_VARIABLES}
+        return bool(values[b"LOCAL_RANK"] and values[b"WORLD_SIZE"]) and values != self._host_rank_values
 
     def _may_join(self, pid: int) -> bool:
         """Whether the process becomes a rank if it joins a process group (worker/spawned/member.py)."""
         variables = procfs.environ(pid)
-        *_, own_run_id = self._host_rank_values
-        is_of_torchrun = variables.get(b"TORCHELASTIC_RUN_ID", b"") not in (b"", own_run_id)
+        # A run id other than the inherited one shows that a torchrun below the command has started the process.
+        host_run_id = self._host_rank_values[b"TORCHELASTIC_RUN_ID"]
+        is_of_torchrun = variables.get(b"TORCHELASTIC_RUN_ID", b"") not in (b"", host_run_id)
         # The variable INVITATION marks a process that a job's script has started.
         return os.fsencode(env.INVITATION) in variables and not is_of_torchrun
 

@@ -245,7 +245,8 @@ class Patches:
 
     def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
         """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
-        self._wrap(target, partial(_wrap_once, dynamo.wrap, around), on)
+        make_wrapper = partial(_wrap_once, dynamo.wrap, around)  # takes the original, and returns its wrapper
+        self._wrap(target, make_wrapper, on)
 
     def observe(self, target: str, observer: dynamo.Observer, guard: dynamo.ErrorGuard, *, on: object = None) -> None:
         """Call `observer` with the arguments of each call of the target, until `guard` is disabled.
@@ -258,7 +259,9 @@ class Patches:
                 batch, error = yield
                 ...
         """
-        self._wrap(target, partial(_wrap_once, partial(dynamo.observed, guard=guard), observer), on)
+        wrap_guarded = partial(dynamo.observed, guard=guard)
+        make_wrapper = partial(_wrap_once, wrap_guarded, observer)
+        self._wrap(target, make_wrapper, on)
 
     def _wrap(self, target: str, make: Callable[[Any], Any], on: object) -> None:
         """Replace the target with `make(original)`, and keep `make` so that `renew` can do that again."""

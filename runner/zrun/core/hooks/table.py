@@ -2,7 +2,7 @@
 
 A hook is one place in a library at which zrun's code runs. A feature is a set of hooks that are switched on or off
 together. This is only data. `patches.py` installs it, and `zrun doctor`, `disable_hooks` and the reference page read
-it. The entries are independent of each other unless they say `needs`, so look up just the one that you want.
+it.
 """
 
 from dataclasses import dataclass
@@ -140,17 +140,17 @@ _TRAIN: Final = (
 _PYTHON: Final = (
     Feature(
         "thread-errors",
-        ("threading",),
-        "watch.errors.report:install_thread_hook",
-        "an exception that ends another thread is only printed",
-        (Hook("excepthook", "Reports the exception, then calls the previous hook"),),
+        modules=("threading",),
+        installer="watch.errors.report:install_thread_hook",
+        without="an exception that ends another thread is only printed",
+        hooks=(Hook("excepthook", "Reports the exception, then calls the previous hook"),),
     ),
     Feature(
         "cleanup-processes",
-        ("os",),
-        "watch.errors.cleanup:install",
-        _WRONG_BLAME,
-        _hooks(
+        modules=("os",),
+        installer="watch.errors.cleanup:install",
+        without=_WRONG_BLAME,
+        hooks=_hooks(
             "os.kill os.killpg os.system os.posix_spawn subprocess.Popen zrun.meeting",
             _IN_CLEANUP,
             Kind.AUDIT,
@@ -159,42 +159,44 @@ _PYTHON: Final = (
     ),
     Feature(
         "exec",
-        ("os",),
-        "worker.reexec:install",
-        "a rank that replaces its program stops reporting, and is taken for hung",
-        _hooks("execv execve", "Keeps a script that executes itself monitored, and exempts other programs"),
+        modules=("os",),
+        installer="worker.reexec:install",
+        without="a rank that replaces its program stops reporting, and is taken for hung",
+        hooks=_hooks("execv execve", "Keeps a script that executes itself monitored, and exempts other programs"),
     ),
     Feature(
         "log-flushing",
-        ("builtins",),
-        "restart.script_logs:install",
-        "a killed rank loses the lines that its own log files still buffer",
-        (Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
+        modules=("builtins",),
+        installer="restart.script_logs:install",
+        without="a killed rank loses the lines that its own log files still buffer",
+        hooks=(Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
         layer=Layer.RESTART,
     ),
     Feature(
         "shared-memory",
-        ("_posixshmem",),
-        "watch.process.shm_tracking:install",
-        "shared memory and socket directories of a killed rank may be left behind",
-        (
+        modules=("_posixshmem",),
+        installer="watch.process.shm_tracking:install",
+        without="shared memory and socket directories of a killed rank may be left behind",
+        hooks=(
             Hook("shm_open", "Records a new segment", required=False),
             Hook("socket.bind", "Records the socket directory of `multiprocessing`", Kind.AUDIT, required=False),
         ),
     ),
     Feature(
         "tree-removal",
-        ("shutil",),
-        "worker.startup.tree_removal:install",
-        "a script that deletes a directory above the run directory may fail, because zrun writes there",
-        (Hook("rmtree", "Moves what zrun adds to the run directory out of the way"),),
+        modules=("shutil",),
+        installer="worker.startup.tree_removal:install",
+        without="a script that deletes a directory above the run directory may fail, because zrun writes there",
+        hooks=(Hook("rmtree", "Moves what zrun adds to the run directory out of the way"),),
     ),
     Feature(
         "checkpoint-tracking",
-        ("os",),
-        "restart.script_saves.hooks:install",
-        "the script's own checkpoints are not protected, verified or handed back to it, and appends are not seen",
-        (
+        modules=("os",),
+        installer="restart.script_saves.hooks:install",
+        without=(
+            "the script's own checkpoints are not protected, verified or handed back to it, and appends are not seen"
+        ),
+        hooks=(
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
             Hook("os.mkdir", "Notices the directory of a new save", Kind.AUDIT, required=False),
             *_hooks(
@@ -205,58 +207,62 @@ _PYTHON: Final = (
     ),
     Feature(
         "settings-files",
-        ("os",),
-        "restart.sources:install",
-        "an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
-        _hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
+        modules=("os",),
+        installer="restart.sources:install",
+        without="an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
+        hooks=_hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
         layer=Layer.RESTART,
     ),
     Feature(
         "resume-option",
-        ("argparse",),
-        "restart.script_saves.resume_option:install",
-        "a restarted script gets its resume option only from `restart.args`",
-        (Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),),
+        modules=("argparse",),
+        installer="restart.script_saves.resume_option:install",
+        without="a restarted script gets its resume option only from `restart.args`",
+        hooks=(
+            Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),
+        ),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
     ),
     Feature(
         "workers",
-        ("multiprocessing.process",),
-        "worker.spawned.starts:install",
-        "the workers of `mp.spawn` keep the launcher's variables, and their saves are not protected",
-        (Hook("BaseProcess.start", "Notices a process that may train, and sets it up if it is forked"),),
+        modules=("multiprocessing.process",),
+        installer="worker.spawned.starts:install",
+        without="the workers of `mp.spawn` keep the launcher's variables, and their saves are not protected",
+        hooks=(Hook("BaseProcess.start", "Notices a process that may train, and sets it up if it is forked"),),
         needs=("launcher-variables",),
     ),
     Feature(
         "invitation",
-        ("os",),
-        "worker.spawned.starts:install_invitation",
-        "the processes that a script starts are not watched, even if they join a process group",
-        _hooks("subprocess.Popen os.system os.posix_spawn os.fork", "Lets the new process become a rank", Kind.AUDIT),
+        modules=("os",),
+        installer="worker.spawned.starts:install_invitation",
+        without="the processes that a script starts are not watched, even if they join a process group",
+        hooks=_hooks(
+            "subprocess.Popen os.system os.posix_spawn os.fork", "Lets the new process become a rank", Kind.AUDIT
+        ),
         needs=("joining",),
     ),
     Feature(
         "spawned-workers",
-        ("multiprocessing.spawn",),
-        "worker.spawned.starts:install_preparation",
-        "only forked workers lose the launcher's variables and have their saves protected",
-        (Hook("get_preparation_data", "Has a worker set up before it imports the script"),),
+        modules=("multiprocessing.spawn",),
+        installer="worker.spawned.starts:install_preparation",
+        without="only forked workers lose the launcher's variables and have their saves protected",
+        hooks=(Hook("get_preparation_data", "Has a worker set up before it imports the script"),),
         needs=("workers",),
     ),
     Feature(
         "loader-stacks",
-        ("multiprocessing.process",),
-        "watch.rank.loader_dumps:install",
-        "a stuck loader does not show its workers' stacks",
-        (Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
+        modules=("multiprocessing.process",),
+        installer="watch.rank.loader_dumps:install",
+        without="a stuck loader does not show its workers' stacks",
+        hooks=(Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
     ),
     Feature(
         "loader-signals",
-        ("multiprocessing.process",),
-        "restart.loader_signals.hooks:install",
-        "a TERM to all processes ends a DataLoader's workers, so the job may fail before it has saved",
-        (
+        modules=("multiprocessing.process",),
+        installer="restart.loader_signals.hooks:install",
+        without="a TERM to all processes ends a DataLoader's workers, so the job may fail before it has saved",
+        hooks=(
             Hook("BaseProcess.start", "Has a DataLoader's worker or a Manager obey TERM only from its rank"),
             Hook("os.kill", "Tells such a process that the TERM is from its rank", Kind.AUDIT),
         ),
@@ -264,10 +270,10 @@ _PYTHON: Final = (
     ),
     Feature(
         "fork-server-signals",
-        ("multiprocessing.forkserver",),
-        "restart.loader_signals.hooks:install_fork_server",
-        "a TERM to all processes ends the fork server, and with it the workers that it has started",
-        (
+        modules=("multiprocessing.forkserver",),
+        installer="restart.loader_signals.hooks:install_fork_server",
+        without="a TERM to all processes ends the fork server, and with it the workers that it has started",
+        hooks=(
             Hook("ForkServer.ensure_running", "Starts the fork server with TERM blocked"),
             Hook("spawn.get_preparation_data", "Unblocks TERM in the fork server's children"),
         ),
@@ -276,34 +282,34 @@ _PYTHON: Final = (
     ),
     Feature(
         "launcher-variables",
-        ("os",),
-        "worker.startup.launcher_variables:install",
-        "zrun cannot tell the script's `WORLD_SIZE` and the like from its own, so `workers` is off",
-        (
+        modules=("os",),
+        installer="worker.startup.launcher_variables:install",
+        without="zrun cannot tell the script's `WORLD_SIZE` and the like from its own, so `workers` is off",
+        hooks=(
             Hook("os.putenv", "Notes a launcher's variable that the script sets", Kind.AUDIT),
             Hook("_Environ.setdefault", "Notes the default that the script gives such a variable"),
         ),
     ),
     Feature(
         "servers",
-        ("os",),
-        "watch.process.listeners:install",
-        "a rank that waits for connections may be taken for hung",
-        (Hook("socket.bind", "Reports the sockets that the script binds", Kind.AUDIT),),
+        modules=("os",),
+        installer="watch.process.listeners:install",
+        without="a rank that waits for connections may be taken for hung",
+        hooks=(Hook("socket.bind", "Reports the sockets that the script binds", Kind.AUDIT),),
     ),
     Feature(
         "boot-phase",
-        ("os",),
-        "watch.process.boot_phase:install",
-        "the import of torch counts as the script's setup",
-        (Hook("import", "Notices the start of the import of torch", Kind.AUDIT),),
+        modules=("os",),
+        installer="watch.process.boot_phase:install",
+        without="the import of torch counts as the script's setup",
+        hooks=(Hook("import", "Notices the start of the import of torch", Kind.AUDIT),),
     ),
     Feature(
         "debugger",
-        ("pdb",),
-        "watch.debugger:install",
-        "`zrun debug` cannot attach, and the watchdog keeps running at a breakpoint",
-        (Hook("Pdb.interaction", "Connects the prompt to a terminal and pauses the watchdog"),),
+        modules=("pdb",),
+        installer="watch.debugger:install",
+        without="`zrun debug` cannot attach, and the watchdog keeps running at a breakpoint",
+        hooks=(Hook("Pdb.interaction", "Connects the prompt to a terminal and pauses the watchdog"),),
     ),
 )
 
@@ -311,25 +317,27 @@ _PYTHON: Final = (
 _TORCH: Final = (
     Feature(
         "steps",
-        _OPTIMIZER,
-        "watch.steps.optimizers:install",
-        "optimizer steps are not counted, and hangs are detected only once a framework or `Session` reports steps",
-        _hooks(f"{BEFORE_STEP} {AFTER_STEP}", "Counts the steps of the outermost optimizers", Kind.REGISTERED),
+        modules=_OPTIMIZER,
+        installer="watch.steps.optimizers:install",
+        without=(
+            "optimizer steps are not counted, and hangs are detected only once a framework or `Session` reports steps"
+        ),
+        hooks=_hooks(f"{BEFORE_STEP} {AFTER_STEP}", "Counts the steps of the outermost optimizers", Kind.REGISTERED),
     ),
     Feature(
         "grad-scaler",
-        ("torch.amp.grad_scaler",),
-        "watch.pytorch.progress:install_grad_scaler",
-        "a step that overflows is not counted",
-        (Hook("GradScaler.step", "Counts a step that is skipped"),),
+        modules=("torch.amp.grad_scaler",),
+        installer="watch.pytorch.progress:install_grad_scaler",
+        without="a step that overflows is not counted",
+        hooks=(Hook("GradScaler.step", "Counts a step that is skipped"),),
         needs=("steps",),
     ),
     Feature(
         "backward-loss",
-        ("torch",),
-        "watch.pytorch.backward_loss:install",
-        "a plain loop's loss is not recorded, and a non-finite one is not noticed",
-        (
+        modules=("torch",),
+        installer="watch.pytorch.backward_loss:install",
+        without="a plain loop's loss is not recorded, and a non-finite one is not noticed",
+        hooks=(
             Hook("autograd.backward", "Records the scalar of a plain loop's backward pass"),
             Hook("amp.GradScaler.__init__", "Notes that losses may be scaled"),
             Hook("amp.GradScaler.scale", _UNSCALED),
@@ -339,18 +347,20 @@ _TORCH: Final = (
     ),
     Feature(
         "sharded-scaler",
-        ("torch.distributed.fsdp.sharded_grad_scaler",),
-        "watch.pytorch.backward_loss:install_scaling",
-        _STAYS_SCALED,
-        (Hook("ShardedGradScaler.scale", _UNSCALED),),
+        modules=("torch.distributed.fsdp.sharded_grad_scaler",),
+        installer="watch.pytorch.backward_loss:install_scaling",
+        without=_STAYS_SCALED,
+        hooks=(Hook("ShardedGradScaler.scale", _UNSCALED),),
         needs=("backward-loss",),
     ),
     Feature(
         "cuda-graphs",
-        ("torch",),
-        "watch.steps.graph_replays:install",
-        "steps that are replayed from a graph are not seen, so the job may be taken for hung and is rarely saved",
-        (
+        modules=("torch",),
+        installer="watch.steps.graph_replays:install",
+        without=(
+            "steps that are replayed from a graph are not seen, so the job may be taken for hung and is rarely saved"
+        ),
+        hooks=(
             *(Hook(f"cuda.CUDAGraph.{name}", purpose) for name, purpose in _GRAPH_METHODS.items()),
             *(
                 Hook(f"accelerator.Graph.{name}", purpose, required=False, versions=">=2.13")
@@ -360,26 +370,26 @@ _TORCH: Final = (
     ),
     Feature(
         "data-loader",
-        _LOADER,
-        "watch.pytorch.progress:install_data_loader",
-        "a batch is no progress, and a hang in a loader is not named as such",
-        (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
+        modules=_LOADER,
+        installer="watch.pytorch.progress:install_data_loader",
+        without="a batch is no progress, and a hang in a loader is not named as such",
+        hooks=(Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
     ),
     Feature(
         "shm-manager-signals",
-        ("torch",),
-        "restart.loader_signals.hooks:install_shm_manager",
-        "under the sharing strategy `file_system`, a TERM to all processes may break a DataLoader",
-        (Hook("UntypedStorage._share_filename_cpu_", "Starts torch's shared memory manager with TERM blocked"),),
+        modules=("torch",),
+        installer="restart.loader_signals.hooks:install_shm_manager",
+        without="under the sharing strategy `file_system`, a TERM to all processes may break a DataLoader",
+        hooks=(Hook("UntypedStorage._share_filename_cpu_", "Starts torch's shared memory manager with TERM blocked"),),
         needs=("loader-signals",),
         layer=Layer.RESTART,
     ),
     Feature(
         "bad-samples",
-        _LOADER,
-        "restart.bad_samples:install",
-        "without `Session`, a sample that always raises fails the job",
-        (
+        modules=_LOADER,
+        installer="restart.bad_samples:install",
+        without="without `Session`, a sample that always raises fails the job",
+        hooks=(
             Hook("DataLoader.__init__", "Numbers datasets that look alike"),
             Hook("_BaseDataLoaderIter._next_index", "Replaces the index of a quarantined training sample"),
             Hook("_BaseDataLoaderIter.__next__", "Finds out which loaders are trained on"),
@@ -389,36 +399,38 @@ _TORCH: Final = (
     ),
     Feature(
         "read-times",
-        _LOADER,
-        "watch.pytorch.progress:install_read_times",
-        "the time spent waiting for data is unknown",
-        _hooks("_BaseDataLoaderIter.__next__ DataLoader.__iter__", "Times the wait for a batch or for the workers"),
+        modules=_LOADER,
+        installer="watch.pytorch.progress:install_read_times",
+        without="the time spent waiting for data is unknown",
+        hooks=_hooks(
+            "_BaseDataLoaderIter.__next__ DataLoader.__iter__", "Times the wait for a batch or for the workers"
+        ),
     ),
     Feature(
         "device-reads",
-        ("torch",),
-        None,
-        "on a GPU, the time of every read counts as unknown",
-        (Hook("cuda.Event.record", "Measures how long the GPU is idle during a read", Kind.CALL),),
+        modules=("torch",),
+        installer=None,
+        without="on a GPU, the time of every read counts as unknown",
+        hooks=(Hook("cuda.Event.record", "Measures how long the GPU is idle during a read", Kind.CALL),),
         needs=("read-times",),
         on_device=True,
     ),
     Feature(
         "batch-ids",
-        _LOADER,
-        "watch.pytorch.batch_ids:install",
-        "without `Session`, incidents and logs name no batch",
-        (
+        modules=_LOADER,
+        installer="watch.pytorch.batch_ids:install",
+        without="without `Session`, incidents and logs name no batch",
+        hooks=(
             Hook("_BaseDataLoaderIter._next_index", "Records the indices of each batch"),
             Hook("_BaseDataLoaderIter.__next__", "Reports the batch that the script receives"),
         ),
     ),
     Feature(
         "dispatched-batch-ids",
-        ("accelerate.data_loader",),
-        "watch.pytorch.dispatched_batches:install",
-        "where Accelerate has rank 0 read for all ranks, incidents and logs name no batch",
-        (
+        modules=("accelerate.data_loader",),
+        installer="watch.pytorch.dispatched_batches:install",
+        without="where Accelerate has rank 0 read for all ranks, incidents and logs name no batch",
+        hooks=(
             Hook("DataLoaderDispatcher.__iter__", "Reports the batch that the script receives"),
             Hook("DataLoaderDispatcher._fetch_batches", "Finds the id of this rank's batch"),
             Hook("get_data_structure", "Adds the ids to the description of the batches that rank 0 sends"),
@@ -427,10 +439,10 @@ _TORCH: Final = (
     ),
     Feature(
         "failing-sample",
-        _LOADER,
-        "watch.pytorch.failed_batches:install",
-        "an exception in a dataset does not name the sample",
-        (
+        modules=_LOADER,
+        installer="watch.pytorch.failed_batches:install",
+        without="an exception in a dataset does not name the sample",
+        hooks=(
             Hook("_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample or batch raised"),
             *_hooks(
                 "__next__ _next_index",
@@ -449,10 +461,10 @@ _TORCH: Final = (
     ),
     Feature(
         "profiling",
-        ("torch",),
-        "watch.rank.profiling:install",
-        "`zrun profile` is refused",
-        (
+        modules=("torch",),
+        installer="watch.rank.profiling:install",
+        without="`zrun profile` is refused",
+        hooks=(
             *_hooks("start stop", "Notes that the script's own profiler is open", prefix="profiler.profile."),
             *_hooks(
                 "profiler.profile._prepare_trace profiler.emit_nvtx.__enter__ profiler.emit_itt.__enter__",
@@ -464,34 +476,34 @@ _TORCH: Final = (
     ),
     Feature(
         "eval-mode",
-        ("torch.nn.modules.module",),
-        "watch.pytorch.eval_mode:install",
-        "an evaluation counts as part of its step",
-        (Hook("Module.eval", "Begins the phase `eval`"), Hook("Module.train", "Ends the phase `eval`")),
+        modules=("torch.nn.modules.module",),
+        installer="watch.pytorch.eval_mode:install",
+        without="an evaluation counts as part of its step",
+        hooks=(Hook("Module.eval", "Begins the phase `eval`"), Hook("Module.train", "Ends the phase `eval`")),
         needs=("steps",),
     ),
     Feature(
         "torch-files",
-        ("torch.serialization",),
-        "restart.script_saves.native_files:install_torch",
-        "the files of `torch.save` are not protected",
-        (Hook("save", "Reports the file that is written; writes again if zrun could free disk space"),),
+        modules=("torch.serialization",),
+        installer="restart.script_saves.native_files:install_torch",
+        without="the files of `torch.save` are not protected",
+        hooks=(Hook("save", "Reports the file that is written; writes again if zrun could free disk space"),),
         needs=("checkpoint-tracking", "torch-save"),
         layer=Layer.RESTART,
     ),
     Feature(
         "torch-save",
-        ("torch.serialization",),
-        "watch.pytorch.saves:install_phases",
-        _SAVE_IS_A_STEP,
-        (Hook("save", "Reports the phase `save`"),),
+        modules=("torch.serialization",),
+        installer="watch.pytorch.saves:install_phases",
+        without=_SAVE_IS_A_STEP,
+        hooks=(Hook("save", "Reports the phase `save`"),),
     ),
     Feature(
         "child-saves",
-        ("torch.serialization",),
-        "restart.child_saves.hooks:install",
-        "the checkpoints that a rank's child process writes are not seen",
-        (
+        modules=("torch.serialization",),
+        installer="restart.child_saves.hooks:install",
+        without="the checkpoints that a rank's child process writes are not seen",
+        hooks=(
             Hook("save", "In a rank's child process, reports the file that is written"),
             Hook("_load", "In a rank's child process, notes that weights have come from a file"),
         ),
@@ -500,42 +512,46 @@ _TORCH: Final = (
     ),
     Feature(
         "child-files",
-        ("os",),
-        None,
-        "`child-saves` is off",
-        _hooks("open os.rename os.remove shutil.rmtree", "Follows a child that has saved the weights", Kind.AUDIT),
+        modules=("os",),
+        installer=None,
+        without="`child-saves` is off",
+        hooks=_hooks(
+            "open os.rename os.remove shutil.rmtree", "Follows a child that has saved the weights", Kind.AUDIT
+        ),
         layer=Layer.RESTART,
     ),
     Feature(
         "dcp-files",
-        ("torch.distributed.checkpoint.state_dict_saver",),
-        "restart.script_saves.native_files:install_dcp",
-        "a save of `async_save` gets the step at which its writing begins, and is not seen if a process writes it",
-        (Hook("async_save", "Gives the save the step of the call, and notes when it is complete"),),
+        modules=("torch.distributed.checkpoint.state_dict_saver",),
+        installer="restart.script_saves.native_files:install_dcp",
+        without=(
+            "a save of `async_save` gets the step at which its writing begins, and is not seen if a process writes it"
+        ),
+        hooks=(Hook("async_save", "Gives the save the step of the call, and notes when it is complete"),),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
     ),
     Feature(
         "dcp-save",
-        ("torch.distributed.checkpoint.state_dict_saver",),
-        "watch.pytorch.saves:install_phases",
-        _SAVE_IS_A_STEP,
-        _phases("save save_state_dict async_save", "save"),
+        modules=("torch.distributed.checkpoint.state_dict_saver",),
+        installer="watch.pytorch.saves:install_phases",
+        without=_SAVE_IS_A_STEP,
+        hooks=_phases("save save_state_dict async_save", "save"),
     ),
     Feature(
         "dcp-state",
-        ("torch.distributed.checkpoint.state_dict",),
-        "watch.pytorch.progress:install_state_initialization",
-        "the empty step with which torch creates optimizer state is counted",
-        (Hook("_init_optim_state", "Ignores its optimizer step"),),
+        modules=("torch.distributed.checkpoint.state_dict",),
+        installer="watch.pytorch.progress:install_state_initialization",
+        without="the empty step with which torch creates optimizer state is counted",
+        hooks=(Hook("_init_optim_state", "Ignores its optimizer step"),),
         needs=("steps",),
     ),
     Feature(
         "collectives",
-        ("torch",),
-        "watch.collectives.recorder:install",
-        "a collective is no progress, and a hang report cannot say who waits for whom",
-        (
+        modules=("torch",),
+        installer="watch.collectives.recorder:install",
+        without="a collective is no progress, and a hang report cannot say who waits for whom",
+        hooks=(
             *_hooks(
                 "allreduce_ broadcast_ reduce_ allgather_ gather_ scatter_ reduce_scatter_ alltoall_ alltoall_base_ "
                 "barrier send recv_ recv_any_source_ _allgather_base_ _reduce_scatter_base_ allreduce_coalesced_ "
@@ -551,10 +567,10 @@ _TORCH: Final = (
     ),
     Feature(
         "host-waits",
-        ("torch",),
-        "watch.timing.host_waits:install",
-        "under gloo, the time spent waiting for other ranks is unknown, and stragglers are not reported",
-        _hooks(
+        modules=("torch",),
+        installer="watch.timing.host_waits:install",
+        without="under gloo, the time spent waiting for other ranks is unknown, and stragglers are not reported",
+        hooks=_hooks(
             "distributed.Work.wait distributed._broadcast_coalesced autograd._engine_run_backward",
             "Times the wait for a collective on the host",
         ),
@@ -562,10 +578,10 @@ _TORCH: Final = (
     ),
     Feature(
         "device-waits",
-        ("torch",),
-        "watch.collectives.device_waits:install",
-        "stragglers are not reported under NCCL",
-        (
+        modules=("torch",),
+        installer="watch.collectives.device_waits:install",
+        without="stragglers are not reported under NCCL",
+        hooks=(
             Hook("autograd._engine_run_backward", "Times the wait for gradients at the end of a backward pass"),
             Hook("autograd.graph.Node.register_prehook", "Finds the beginning of that wait", Kind.REGISTERED),
             *_hooks("cuda.Stream.wait_event distributed.Work.wait distributed._broadcast_coalesced", _TIMES_WAIT),
@@ -586,30 +602,30 @@ _TORCH: Final = (
     ),
     Feature(
         "group-timeouts",
-        ("torch.distributed.distributed_c10d",),
-        "watch.collectives.group_events:install",
-        "process groups keep torch's default timeouts, which the watchdog does not learn",
-        (
+        modules=("torch.distributed.distributed_c10d",),
+        installer="watch.collectives.group_events:install",
+        without="process groups keep torch's default timeouts, which the watchdog does not learn",
+        hooks=(
             Hook("_get_default_timeout", "Makes the default timeout fire after the watchdog's limits"),
             Hook("_new_process_group_helper", "Remembers each group's timeout"),
         ),
     ),
     Feature(
         "own-store",
-        ("torch.distributed.rendezvous",),
-        "worker.startup.own_store:install",
-        "a rank that picks its own port never connects, as under torchrun",
-        (
+        modules=("torch.distributed.rendezvous",),
+        installer="worker.startup.own_store:install",
+        without="a rank that picks its own port never connects, as under torchrun",
+        hooks=(
             Hook("_create_c10d_store", "Lets the script host a store on another port than zrun's"),
             Hook("_rendezvous_helper", "Gives zrun's address to a worker that has no `MASTER_PORT`"),
         ),
     ),
     Feature(
         "cleanup-collectives",
-        ("torch.distributed",),
-        "watch.errors.cleanup:install",
-        _WRONG_BLAME,
-        (
+        modules=("torch.distributed",),
+        installer="watch.errors.cleanup:install",
+        without=_WRONG_BLAME,
+        hooks=(
             *_hooks("set add append compare_set multi_set delete_key", _IN_CLEANUP, prefix="Store.", required=False),
             *_hooks(
                 "allgather _allgather_base allreduce alltoall alltoall_base barrier broadcast gather "
@@ -626,46 +642,46 @@ _TORCH: Final = (
     ),
     Feature(
         "joined-steps",
-        ("torch.distributed.algorithms.join",),
-        "watch.steps.joins:install",
-        "after a `Join`, the ranks count different steps",
-        (Hook("Join.__exit__", "Gives all ranks the step of the last one to join"),),
+        modules=("torch.distributed.algorithms.join",),
+        installer="watch.steps.joins:install",
+        without="after a `Join`, the ranks count different steps",
+        hooks=(Hook("Join.__exit__", "Gives all ranks the step of the last one to join"),),
     ),
     Feature(
         "fsdp1-modules",
-        ("torch.distributed.fsdp._runtime_utils",),
-        "watch.collectives.sharded_modules:install_fsdp1",
-        _NO_MODULE,
-        _hooks("_unshard _reduce_grad", _MARKS_MODULE),
+        modules=("torch.distributed.fsdp._runtime_utils",),
+        installer="watch.collectives.sharded_modules:install_fsdp1",
+        without=_NO_MODULE,
+        hooks=_hooks("_unshard _reduce_grad", _MARKS_MODULE),
     ),
     Feature(
         "fsdp2-modules",
-        ("torch.distributed.fsdp._fully_shard._fsdp_param_group",),
-        "watch.collectives.sharded_modules:install_fsdp2",
-        _NO_MODULE,
-        _hooks("unshard post_backward", _MARKS_MODULE, prefix="FSDPParamGroup."),
+        modules=("torch.distributed.fsdp._fully_shard._fsdp_param_group",),
+        installer="watch.collectives.sharded_modules:install_fsdp2",
+        without=_NO_MODULE,
+        hooks=_hooks("unshard post_backward", _MARKS_MODULE, prefix="FSDPParamGroup."),
     ),
     Feature(
         "pipeline-stages",
-        _STAGE,
-        "watch.pytorch.pipelining:install",
-        "a hang report does not name pipeline stages, and a slow stage counts as slow ranks",
-        (Hook("_PipelineStageBase.__init__", "Reports the stage's index"),),
+        modules=_STAGE,
+        installer="watch.pytorch.pipelining:install",
+        without="a hang report does not name pipeline stages, and a slow stage counts as slow ranks",
+        hooks=(Hook("_PipelineStageBase.__init__", "Reports the stage's index"),),
     ),
     Feature(
         "compile-cache",
-        ("torch._inductor.compile_fx",),
-        "restart.compile_cache:install",
-        "a new node compiles from scratch",
-        (Hook("compile_fx", "Loads the job's compile cache before the first compilation"),),
+        modules=("torch._inductor.compile_fx",),
+        installer="restart.compile_cache:install",
+        without="a new node compiles from scratch",
+        hooks=(Hook("compile_fx", "Loads the job's compile cache before the first compilation"),),
         layer=Layer.RESTART,
     ),
     Feature(
         "tensorboard",
-        ("torch.utils.tensorboard.writer",),
-        "restart.trackers.tensorboard_runs:install",
-        "each attempt may log to a new directory, and repeated steps appear twice",
-        (
+        modules=("torch.utils.tensorboard.writer",),
+        installer="restart.trackers.tensorboard_runs:install",
+        without="each attempt may log to a new directory, and repeated steps appear twice",
+        hooks=(
             Hook("SummaryWriter.__init__", "Reuses the directory of the previous attempt"),
             Hook("FileWriter.add_summary", "Marks the steps that were rolled back"),
         ),
@@ -677,10 +693,10 @@ _TORCH: Final = (
 _LIBRARIES: Final = (
     Feature(
         "safetensors-files",
-        ("safetensors",),
-        "restart.script_saves.native_files:install_safetensors",
-        "safetensors files are not protected, and loading one is not seen as a resume",
-        (
+        modules=("safetensors",),
+        installer="restart.script_saves.native_files:install_safetensors",
+        without="safetensors files are not protected, and loading one is not seen as a resume",
+        hooks=(
             Hook("serialize_file", "Reports the file that is written; writes again if zrun could free disk space"),
             Hook("safe_open", "Reports the file that is read, only after a restart"),
         ),
@@ -689,17 +705,17 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "safetensors-save",
-        ("safetensors.torch",),
-        "watch.pytorch.saves:install_phases",
-        _SAVE_IS_A_STEP,
-        _phases("save_file save_model", "save"),
+        modules=("safetensors.torch",),
+        installer="watch.pytorch.saves:install_phases",
+        without=_SAVE_IS_A_STEP,
+        hooks=_phases("save_file save_model", "save"),
     ),
     Feature(
         "trainer-resume",
-        _TRAINER,
-        "integrations.hf.hooks:install_resume",
-        "a restarted Trainer resumes only if the script tells it to",
-        (
+        modules=_TRAINER,
+        installer="integrations.hf.hooks:install_resume",
+        without="a restarted Trainer resumes only if the script tells it to",
+        hooks=(
             *_TRAIN,
             Hook("Trainer._save_checkpoint", "Records the checkpoint as this job's"),
             Hook("Trainer._load_from_checkpoint", "Loads an adapter of `add_adapter` after a restart", required=False),
@@ -709,18 +725,18 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "checkpoint-lookups",
-        ("os",),
-        None,
-        "after an error of the storage, a restarted Trainer may go on without its optimizer or its step",
-        _hooks("path.isfile path.isdir", "While a restarted Trainer loads, takes no error for a missing file"),
+        modules=("os",),
+        installer=None,
+        without="after an error of the storage, a restarted Trainer may go on without its optimizer or its step",
+        hooks=_hooks("path.isfile path.isdir", "While a restarted Trainer loads, takes no error for a missing file"),
         layer=Layer.RESTART,
     ),
     Feature(
         "trainer-retention",
-        _TRAINER,
-        "integrations.hf.hooks:install_retention",
-        "an extra save counts towards `save_total_limit`",
-        (
+        modules=_TRAINER,
+        installer="integrations.hf.hooks:install_retention",
+        without="an extra save counts towards `save_total_limit`",
+        hooks=(
             Hook("sort_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions=">=5.27"),
             Hook("Trainer._sorted_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions="<5"),
             Hook("Trainer._save_checkpoint", "Notices that the best evaluation was at the step of an extra save"),
@@ -730,10 +746,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "trainer-steps",
-        _TRAINER,
-        "integrations.hf.hooks:install_steps",
-        "Trainer's steps and phases are detected as in plain torch",
-        (
+        modules=_TRAINER,
+        installer="integrations.hf.hooks:install_steps",
+        without="Trainer's steps and phases are detected as in plain torch",
+        hooks=(
             *_hooks(
                 "on_train_begin on_step_begin on_step_end on_train_end",
                 "Reports Trainer's step",
@@ -750,10 +766,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "trainer-engine",
-        _TRAINER,
-        "integrations.hf.hooks:install_engine",
-        "Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
-        (
+        modules=_TRAINER,
+        installer="integrations.hf.hooks:install_engine",
+        without="Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
+        hooks=(
             Hook("Trainer.set_initial_training_values", "Gives Trainer the saved epoch and batch"),
             Hook("CallbackHandler.on_train_begin", "Restores zrun's state"),
             *_hooks("CallbackHandler.on_epoch_begin Trainer.get_batch_samples", "Takes snapshots, saves and stops"),
@@ -776,10 +792,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "trainer-metrics",
-        _TRAINER,
-        "integrations.hf.hooks:install_metrics",
-        "Trainer's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
-        (
+        modules=_TRAINER,
+        installer="integrations.hf.hooks:install_metrics",
+        without="Trainer's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
+        hooks=(
             Hook("CallbackHandler.on_log", "Records the logged values"),
             Hook("Trainer.training_step", f"Checks that the loss is finite. {_SKIPS_STEP}", required=False),
             Hook("CallbackHandler.on_train_end", "Reads the last losses", required=False),
@@ -787,10 +803,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "lightning-metrics",
-        _LIGHTNING,
-        "integrations.lightning.progress:install_metrics",
-        "Lightning's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
-        (
+        modules=_LIGHTNING,
+        installer="integrations.lightning.progress:install_metrics",
+        without="Lightning's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
+        hooks=(
             Hook("_LoggerConnector.log_metrics", "Records the logged values"),
             Hook("Strategy.training_step", "Checks that the loss is finite", required=False),
             Hook("_LoggerConnector.teardown", "Reads the last values", required=False),
@@ -800,10 +816,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "lightning-resume",
-        _LIGHTNING,
-        "integrations.lightning.fit_call:install",
-        "a restarted fit resumes only if the script tells it to",
-        (
+        modules=_LIGHTNING,
+        installer="integrations.lightning.fit_call:install",
+        without="a restarted fit resumes only if the script tells it to",
+        hooks=(
             Hook("Trainer.fit", "Identifies the training"),
             Hook("_CheckpointConnector._restore_modules_and_callbacks", "Chooses `ckpt_path`"),
             Hook("_CheckpointConnector.restore_callbacks", "Keeps the best models in a new folder", required=False),
@@ -820,10 +836,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "lightning-steps",
-        _LIGHTNING,
-        "integrations.lightning.progress:install",
-        "Lightning's steps and phases are detected as in plain torch",
-        (
+        modules=_LIGHTNING,
+        installer="integrations.lightning.progress:install",
+        without="Lightning's steps and phases are detected as in plain torch",
+        hooks=(
             Hook("call._call_callback_hooks", "Reports steps and evaluations"),
             Hook("_TrainingEpochLoop.advance", "Begins the step before its batch is read", required=False),
             *_phases("Trainer.save_checkpoint", "save"),
@@ -831,10 +847,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "lightning-engine",
-        _LIGHTNING,
-        "integrations.lightning.driver:install",
-        "Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
-        (
+        modules=_LIGHTNING,
+        installer="integrations.lightning.driver:install",
+        without="Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
+        hooks=(
             *_hooks(
                 "restore_model restore_datamodule restore_callbacks",
                 "Notes which attributes the starting checkpoint sets",
@@ -859,24 +875,24 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "fabric-save",
-        ("lightning.fabric.fabric", "lightning_fabric.fabric"),
-        "watch.pytorch.saves:install_phases",
-        _SAVE_IS_A_STEP,
-        _phases("Fabric.save", "save"),
+        modules=("lightning.fabric.fabric", "lightning_fabric.fabric"),
+        installer="watch.pytorch.saves:install_phases",
+        without=_SAVE_IS_A_STEP,
+        hooks=_phases("Fabric.save", "save"),
     ),
     Feature(
         "accelerate-save",
-        ("accelerate.accelerator",),
-        "watch.pytorch.saves:install_phases",
-        _SAVE_IS_A_STEP,
-        _phases("Accelerator.save_state Accelerator.save_model Accelerator.save", "save"),
+        modules=("accelerate.accelerator",),
+        installer="watch.pytorch.saves:install_phases",
+        without=_SAVE_IS_A_STEP,
+        hooks=_phases("Accelerator.save_state Accelerator.save_model Accelerator.save", "save"),
     ),
     Feature(
         "deepspeed",
-        ("deepspeed.runtime.engine",),
-        "integrations.deepspeed:install",
-        "the steps of the engine's inner optimizer are counted instead of its own",
-        (
+        modules=("deepspeed.runtime.engine",),
+        installer="integrations.deepspeed:install",
+        without="the steps of the engine's inner optimizer are counted instead of its own",
+        hooks=(
             Hook("DeepSpeedEngine._take_model_step", "Counts the engine's steps"),
             Hook("DeepSpeedEngine._configure_optimizer", "Ignores the steps that create optimizer state"),
             *_phases("DeepSpeedEngine.eval", "eval"),
@@ -886,18 +902,18 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "deepspeed-loss",
-        ("deepspeed.runtime.engine",),
-        "watch.pytorch.backward_loss:install_scaling",
-        _STAYS_SCALED,
-        _hooks("backward scale", _UNSCALED, prefix="DeepSpeedEngine."),
+        modules=("deepspeed.runtime.engine",),
+        installer="watch.pytorch.backward_loss:install_scaling",
+        without=_STAYS_SCALED,
+        hooks=_hooks("backward scale", _UNSCALED, prefix="DeepSpeedEngine."),
         needs=("backward-loss",),
     ),
     Feature(
         "torchtitan",
-        ("torchtitan.trainer",),
-        "integrations.torchtitan:install",
-        _AS_PLAIN_LOOP,
-        (
+        modules=("torchtitan.trainer",),
+        installer="integrations.torchtitan:install",
+        without=_AS_PLAIN_LOOP,
+        hooks=(
             Hook("Trainer.train", "Attaches the other hooks for one training"),
             Hook("TrainingEngine.load_checkpoint", "Reports the step that was loaded", Kind.INSTANCE),
             Hook("TrainingEngine.save_checkpoint", _SAVES_ON_REQUEST, Kind.INSTANCE),
@@ -907,10 +923,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "torchtitan-retention",
-        ("torchtitan.components.checkpointer.base",),
-        "integrations.torchtitan_saves:install_retention",
-        "an extra save counts towards `keep_latest_k`",
-        (
+        modules=("torchtitan.components.checkpointer.base",),
+        installer="integrations.torchtitan_saves:install_retention",
+        without="an extra save counts towards `keep_latest_k`",
+        hooks=(
             Hook("BaseCheckpointManager._purge_stale_checkpoints", "Attaches the other hook for one rotation"),
             Hook("BaseCheckpointManager._parse_step", _LEAVES_OUT_EXTRA, Kind.INSTANCE),
         ),
@@ -918,10 +934,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "megatron-checkpoints",
-        ("megatron.training.checkpointing",),
-        "integrations.megatron_saves:install_checkpoints",
-        "an extra save is written in its final place, and counts for `--save-retain-interval`",
-        (
+        modules=("megatron.training.checkpointing",),
+        installer="integrations.megatron_saves:install_checkpoints",
+        without="an extra save is written in its final place, and counts for `--save-retain-interval`",
+        hooks=(
             *_hooks("get_checkpoint_name get_checkpoint_tracker_filename", "Writes an extra save in a hidden folder"),
             Hook("_async_delete_checkpoint_impl", _LEAVES_OUT_EXTRA),
         ),
@@ -929,10 +945,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "megatron",
-        ("megatron.training.training",),
-        "integrations.megatron:install",
-        _AS_PLAIN_LOOP,
-        (
+        modules=("megatron.training.training",),
+        installer="integrations.megatron:install",
+        without=_AS_PLAIN_LOOP,
+        hooks=(
             Hook("train", "Reports the step that was loaded"),
             Hook("checkpoint_and_decide_exit", _SAVES_ON_REQUEST),
             Hook("save_checkpoint_and_time", "Reports the phase `save`, and the checkpoint"),
@@ -942,17 +958,17 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "failed-requests",
-        ("aiohttp",),
-        "watch.errors.failed_requests:install",
-        "an outage that fsspec reports as a missing file counts as a crash",
-        _hooks("ClientResponse.release ClientConnectorError.__init__", "Notes that a server has failed fsspec"),
+        modules=("aiohttp",),
+        installer="watch.errors.failed_requests:install",
+        without="an outage that fsspec reports as a missing file counts as a crash",
+        hooks=_hooks("ClientResponse.release ClientConnectorError.__init__", "Notes that a server has failed fsspec"),
     ),
     Feature(
         "wandb",
-        ("wandb",),
-        "restart.trackers.wandb_runs:install",
-        _NEW_RUN,
-        (
+        modules=("wandb",),
+        installer="restart.trackers.wandb_runs:install",
+        without=_NEW_RUN,
+        hooks=(
             Hook("init", "Continues the run of the previous attempt"),
             Hook("Config._sanitize", "Lets the config of a continued run change"),
         ),
@@ -960,10 +976,10 @@ _LIBRARIES: Final = (
     ),
     Feature(
         "mlflow",
-        ("mlflow.tracking.client",),
-        "restart.trackers.mlflow_runs:install",
-        _NEW_RUN,
-        (
+        modules=("mlflow.tracking.client",),
+        installer="restart.trackers.mlflow_runs:install",
+        without=_NEW_RUN,
+        hooks=(
             Hook("MlflowClient.create_run", "Continues the run of the previous attempt"),
             *_hooks("log_param log_batch", "Stores a changed parameter as a tag", prefix="MlflowClient."),
         ),
@@ -983,27 +999,29 @@ _LIGHTNING_LAUNCHERS: Final = tuple(
 _LAUNCHERS: Final = (
     Feature(
         "commands",
-        ("os",),
-        None,
-        "a launcher that a rank starts as a process is neither taken over nor refused",
-        (
+        modules=("os",),
+        installer=None,
+        without="a launcher that a rank starts as a process is neither taken over nor refused",
+        hooks=(
             *_hooks("subprocess.Popen os.system", "Notices a launcher, until the first step", Kind.AUDIT),
             *_hooks("execv execve", "Runs a command's next program as a child, only with `once_per_node` or `auto`"),
         ),
     ),
     Feature(
         "own-group",
-        ("torch.distributed.distributed_c10d",),
-        None,
-        "a script that spawns its own process group trains once for each rank",
-        (Hook("init_process_group", "In a worker of a node's further rank, refuses a second copy of the training"),),
+        modules=("torch.distributed.distributed_c10d",),
+        installer=None,
+        without="a script that spawns its own process group trains once for each rank",
+        hooks=(
+            Hook("init_process_group", "In a worker of a node's further rank, refuses a second copy of the training"),
+        ),
     ),
     Feature(
         "joining",
-        ("torch.distributed.distributed_c10d",),
-        None,
-        "the processes that a script starts are not watched, even if they join a process group",
-        (
+        modules=("torch.distributed.distributed_c10d",),
+        installer=None,
+        without="the processes that a script starts are not watched, even if they join a process group",
+        hooks=(
             Hook("init_process_group", "Makes a rank of a process that the script has started"),
             Hook("destroy_process_group", "Notes that its training is over"),
         ),
@@ -1011,103 +1029,109 @@ _LAUNCHERS: Final = (
     ),
     Feature(
         "worker-signals",
-        ("os",),
-        None,
-        "zrun cannot tell whether the script has ended its own ranks, so `joining` is off",
-        _hooks("os.kill os.killpg os.system subprocess.Popen", "Notes that the script may end its ranks", Kind.AUDIT),
+        modules=("os",),
+        installer=None,
+        without="zrun cannot tell whether the script has ended its own ranks, so `joining` is off",
+        hooks=_hooks(
+            "os.kill os.killpg os.system subprocess.Popen", "Notes that the script may end its ranks", Kind.AUDIT
+        ),
     ),
     Feature(
         "worker-exits",
-        ("multiprocessing.popen_fork", "multiprocessing.popen_forkserver"),
-        None,
-        _KILL_UNSEEN,
-        (Hook("Popen.poll", _REPORTS_STATUS),),
+        modules=("multiprocessing.popen_fork", "multiprocessing.popen_forkserver"),
+        installer=None,
+        without=_KILL_UNSEEN,
+        hooks=(Hook("Popen.poll", _REPORTS_STATUS),),
     ),
     Feature(
         "subprocess-exits",
-        ("subprocess",),
-        None,
-        _KILL_UNSEEN,
-        (Hook("Popen._handle_exitstatus", _REPORTS_STATUS),),
+        modules=("subprocess",),
+        installer=None,
+        without=_KILL_UNSEEN,
+        hooks=(Hook("Popen._handle_exitstatus", _REPORTS_STATUS),),
     ),
     Feature(
         "worker-errors",
-        ("multiprocessing.process",),
-        None,
-        "an error in a rank that multiprocessing has started is reported as the script's",
-        (Hook("BaseProcess._bootstrap", "Reports how the function of such a rank has ended"),),
+        modules=("multiprocessing.process",),
+        installer=None,
+        without="an error in a rank that multiprocessing has started is reported as the script's",
+        hooks=(Hook("BaseProcess._bootstrap", "Reports how the function of such a rank has ended"),),
     ),
     Feature(
         "early-reads",
-        ("os",),
-        None,
-        "a checkpoint that a subprocess loads before it joins its group does not count as a resume",
-        (Hook("open", "After a restart, remembers the files that are read until then", Kind.AUDIT),),
+        modules=("os",),
+        installer=None,
+        without="a checkpoint that a subprocess loads before it joins its group does not count as a resume",
+        hooks=(Hook("open", "After a restart, remembers the files that are read until then", Kind.AUDIT),),
     ),
     Feature(
         "lone-rank",
-        ("torch.distributed.rendezvous",),
-        None,
-        "behind `zrun python`, a script that needs torchrun's variables fails as it does under `python`",
-        (Hook("_rendezvous_helper", "Sets torchrun's variables for a process group of one, if they are missing"),),
+        modules=("torch.distributed.rendezvous",),
+        installer=None,
+        without="behind `zrun python`, a script that needs torchrun's variables fails as it does under `python`",
+        hooks=(
+            Hook("_rendezvous_helper", "Sets torchrun's variables for a process group of one, if they are missing"),
+        ),
     ),
     Feature(
         "ld-preload",
-        ("site",),
-        None,
-        "zrun preloads no library below a command, and misses the launches of a script that overwrites `PYTHONPATH`",
-        (),  # the library of core/command/injection.py acts before Python starts
+        modules=("site",),
+        installer=None,
+        without=(
+            "zrun preloads no library below a command, and misses the launches of a script that overwrites `PYTHONPATH`"
+        ),
+        hooks=(),  # the library of core/command/injection.py acts before Python starts
         essential=True,
     ),
     Feature(
         "torch-launcher",
-        ("torch.distributed.launcher.api",),
-        None,
-        _ESCAPES,
-        (Hook("launch_agent", "Runs the launch as a job"),),
+        modules=("torch.distributed.launcher.api",),
+        installer=None,
+        without=_ESCAPES,
+        hooks=(Hook("launch_agent", "Runs the launch as a job"),),
     ),
     Feature(
         "deepspeed-launcher",
-        ("os",),
-        None,
-        _ESCAPES,
-        (Hook("subprocess.Popen", "In DeepSpeed's launcher, runs the launch as a job", Kind.AUDIT),),
+        modules=("os",),
+        installer=None,
+        without=_ESCAPES,
+        hooks=(Hook("subprocess.Popen", "In DeepSpeed's launcher, runs the launch as a job", Kind.AUDIT),),
     ),
     Feature(
         "single-launcher",
-        ("accelerate.utils.launch",),
-        None,
-        "the single process of `accelerate launch` is not watched",
-        (Hook("prepare_simple_launcher_cmd_env", "Runs that process as a job"),),
+        modules=("accelerate.utils.launch",),
+        installer=None,
+        without="the single process of `accelerate launch` is not watched",
+        hooks=(Hook("prepare_simple_launcher_cmd_env", "Runs that process as a job"),),
     ),
     Feature(
         "single-launcher-stop",
-        ("accelerate.commands.launch",),
-        None,
-        "`accelerate launch` kills the job of its single process 5 s after a signal, even during the last save",
-        (Hook("_terminate_process_tree", "Waits for the job to stop", required=False, versions=">=1.16"),),
+        modules=("accelerate.commands.launch",),
+        installer=None,
+        without="`accelerate launch` kills the job of its single process 5 s after a signal, even during the last save",
+        hooks=(Hook("_terminate_process_tree", "Waits for the job to stop", required=False, versions=">=1.16"),),
     ),
     Feature(
         "srun-tasks",
-        ("torch.distributed.distributed_c10d",),
-        None,
-        "each task of `srun` stays a job of its own, even if the tasks join one process group",
-        (Hook("_new_process_group_helper", "Starts the tasks of a script's first group again, as one job"),),
+        modules=("torch.distributed.distributed_c10d",),
+        installer=None,
+        without="each task of `srun` stays a job of its own, even if the tasks join one process group",
+        hooks=(Hook("_new_process_group_helper", "Starts the tasks of a script's first group again, as one job"),),
     ),
     Feature(
         "task-folders",
-        ("os",),
-        None,
-        "a task of `srun` that starts again fails if it demands that its output folder is new",
-        _hooks("open os.mkdir os.rename", "Records what such a task creates at its first start", Kind.AUDIT),
+        modules=("os",),
+        installer=None,
+        without="a task of `srun` that starts again fails if it demands that its output folder is new",
+        hooks=_hooks("open os.mkdir os.rename", "Records what such a task creates at its first start", Kind.AUDIT),
         needs=("srun-tasks",),
     ),
     Feature(
         "lightning-launcher",
-        _LIGHTNING_LAUNCHERS,
-        None,
-        "Lightning and Fabric need `--nproc-per-node` for several devices",
-        (
+        modules=_LIGHTNING_LAUNCHERS,
+        installer=None,
+        without="Lightning and Fabric need `--nproc-per-node` for several devices",
+        hooks=(
             Hook("_SubprocessScriptLauncher.launch", "Starts the script again as a job, if it cannot stay rank 0"),
             Hook("_SubprocessScriptLauncher._call_children_scripts", "Adds the further ranks to the job"),
             Hook("subprocess", "Meanwhile, starts each of them through zrun", Kind.ATTRIBUTE),
@@ -1120,10 +1144,10 @@ _LAUNCHERS: Final = (
 _ON_REQUEST: Final = (
     Feature(
         "trainer-callback",
-        _TRAINER,
-        None,
-        "`ZrunCallback` does nothing",
-        (
+        modules=_TRAINER,
+        installer=None,
+        without="`ZrunCallback` does nothing",
+        hooks=(
             *_TRAIN,
             Hook("Trainer._save_checkpoint", "Times the save", Kind.INSTANCE),
             Hook("Trainer._save_rng_state", "Waits for all ranks before older checkpoints are deleted", Kind.INSTANCE),
@@ -1133,10 +1157,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "lightning-callback",
-        _LIGHTNING,
-        None,
-        "`ZrunCallback` does nothing",
-        (
+        modules=_LIGHTNING,
+        installer=None,
+        without="`ZrunCallback` does nothing",
+        hooks=(
             Hook("_CheckpointConnector.resume_start", "Chooses the checkpoint", Kind.INSTANCE),
             Hook("_FitLoop.setup_data", "Restores the position in the data", Kind.INSTANCE),
             Hook("_FitLoop.on_run_start", "Restores module state", Kind.INSTANCE),
@@ -1147,10 +1171,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "batch-seeding",
-        _LOADER,
-        None,
-        "with `ZrunCallback` or `Resumable`, the order and augmentation of the data do not resume exactly",
-        (
+        modules=_LOADER,
+        installer=None,
+        without="with `ZrunCallback` or `Resumable`, the order and augmentation of the data do not resume exactly",
+        hooks=(
             Hook("_BaseDataLoaderIter._next_index", "Seeds each batch"),
             *_hooks(
                 "__init__ _reset", "Skips the batches that were read before a restart", prefix="_BaseDataLoaderIter."
@@ -1160,10 +1184,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "sample-order",
-        ("torch.utils.data",),
-        None,
-        "after a change of the global batch, an epoch may repeat up to two global batches instead of one",
-        _hooks(
+        modules=("torch.utils.data",),
+        installer=None,
+        without="after a change of the global batch, an epoch may repeat up to two global batches instead of one",
+        hooks=_hooks(
             "BatchSampler.__iter__ DistributedSampler.__iter__",
             "After a change of the global batch, pads that epoch with samples that it has not trained yet",
         ),
@@ -1171,10 +1195,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "loader-workers",
-        _LOADER,
-        None,
-        "under Trainer and Lightning, random augmentation in loader workers may not resume exactly",
-        (
+        modules=_LOADER,
+        installer=None,
+        without="under Trainer and Lightning, random augmentation in loader workers may not resume exactly",
+        hooks=(
             Hook("_MultiProcessingDataLoaderIter.__init__", "Starts workers that report their generators"),
             Hook("_BaseDataLoaderIter._next_index", "Records the workers' generators, and restores them"),
         ),
@@ -1182,10 +1206,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "data-cursor",
-        _LOADER,
-        None,
-        "a resume reads a stream again from the start of the epoch, even if it has a `state_dict()`",
-        (
+        modules=_LOADER,
+        installer=None,
+        without="a resume reads a stream again from the start of the epoch, even if it has a `state_dict()`",
+        hooks=(
             Hook("DataLoader.__iter__", "Follows the training's pass over a stream, and takes the stream's state"),
             Hook("_BaseDataLoaderIter.__next__", "Continues the count of batches after a seek"),
         ),
@@ -1193,10 +1217,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "stream-epoch",
-        ("accelerate.data_loader",),
-        None,
-        "Accelerate calls a stream's `set_epoch()` after a seek, which may undo the seek",
-        _hooks(
+        modules=("accelerate.data_loader",),
+        installer=None,
+        without="Accelerate calls a stream's `set_epoch()` after a seek, which may undo the seek",
+        hooks=_hooks(
             "DataLoaderShard.set_epoch DataLoaderDispatcher.set_epoch",
             "Leaves out the call that zrun has made before a seek",
             Kind.INSTANCE,
@@ -1205,10 +1229,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "loop-capture",
-        ("torch",),
-        None,
-        "`checkpoint.capture_loop` saves nothing",
-        (
+        modules=("torch",),
+        installer=None,
+        without="`checkpoint.capture_loop` saves nothing",
+        hooks=(
             Hook("autograd.backward", "Finds the loop around the backward pass, and records a few losses"),
             Hook("optim.Optimizer.__init__", "Lets go of the saved optimizers when the script creates another"),
             Hook("nn.parallel.DistributedDataParallel.__init__", "Notes the wrapper, to record its bucket order"),
@@ -1217,10 +1241,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "loop-passes",
-        _LOADER,
-        None,
-        "`checkpoint.capture_loop` saves nothing",
-        (
+        modules=_LOADER,
+        installer=None,
+        without="`checkpoint.capture_loop` saves nothing",
+        hooks=(
             Hook("DataLoader.__iter__", "Records the generators at the start of a pass"),
             Hook("_BaseDataLoaderIter.__next__", "Counts the batches of a pass, and continues a saved one"),
         ),
@@ -1228,53 +1252,59 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "device-monitor",
-        ("torch",),
-        None,
-        "a stuck GPU looks like a busy rank, so the hang is ended only at the collective timeout and names no GPU",
-        (Hook("cuda.Event.query", "Finds how far the GPU has come, while the host makes no progress", Kind.CALL),),
+        modules=("torch",),
+        installer=None,
+        without=(
+            "a stuck GPU looks like a busy rank, so the hang is ended only at the collective timeout and names no GPU"
+        ),
+        hooks=(
+            Hook("cuda.Event.query", "Finds how far the GPU has come, while the host makes no progress", Kind.CALL),
+        ),
         needs=("collectives",),
         on_device=True,
     ),
     Feature(
         "communicator-abort",
-        ("torch.distributed.distributed_c10d",),
-        None,
-        "after a fault, the other ranks are killed in the middle of their transfers",
-        (Hook("_abort_process_group", "Ends the transfers of a rank that is about to be killed", Kind.CALL),),
+        modules=("torch.distributed.distributed_c10d",),
+        installer=None,
+        without="after a fault, the other ranks are killed in the middle of their transfers",
+        hooks=(Hook("_abort_process_group", "Ends the transfers of a rank that is about to be killed", Kind.CALL),),
         needs=("collectives",),
         on_device=True,
     ),
     Feature(
         "device-steps",
-        ("torch",),
-        None,
-        "with `Session`, a device error is not traced to its step and batch",
-        (Hook("cuda.Event.record", "Marks the end of each step on the GPU", Kind.CALL),),
+        modules=("torch",),
+        installer=None,
+        without="with `Session`, a device error is not traced to its step and batch",
+        hooks=(Hook("cuda.Event.record", "Marks the end of each step on the GPU", Kind.CALL),),
         on_device=True,
     ),
     Feature(
         "gpu-memory",
-        ("torch",),
-        "watch.device.memory:install",
-        "a rank's GPU memory is not charted, and its growth is not reported",
-        (Hook("cuda.memory_stats_as_nested_dict", "Reads the allocator's counters between steps", Kind.CALL),),
+        modules=("torch",),
+        installer="watch.device.memory:install",
+        without="a rank's GPU memory is not charted, and its growth is not reported",
+        hooks=(Hook("cuda.memory_stats_as_nested_dict", "Reads the allocator's counters between steps", Kind.CALL),),
         on_device=True,
     ),
     Feature(
         "pinning",
-        ("torch",),
-        None,
-        "snapshots and checkpoints are copied from the GPU to pageable memory, which pauses training for longer",
-        (Hook("cuda.cudart", "Page-locks the host memory that receives the state", Kind.CALL),),
+        modules=("torch",),
+        installer=None,
+        without=(
+            "snapshots and checkpoints are copied from the GPU to pageable memory, which pauses training for longer"
+        ),
+        hooks=(Hook("cuda.cudart", "Page-locks the host memory that receives the state", Kind.CALL),),
         on_device=True,
         layer=Layer.STATE,
     ),
     Feature(
         "bucket-order",
-        ("torch",),
-        None,
-        "a resumed DDP job with 3 or more ranks may differ from an uninterrupted one in the last bits",
-        _hooks(
+        modules=("torch",),
+        installer=None,
+        without="a resumed DDP job with 3 or more ranks may differ from an uninterrupted one in the last bits",
+        hooks=_hooks(
             "Tensor.register_post_accumulate_grad_hook nn.Module.register_forward_pre_hook",
             "Records the order of DDP's first gradients",
             Kind.REGISTERED,
@@ -1283,43 +1313,43 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "accumulation",
-        _OPTIMIZER,
-        None,
-        "`Session` tells the end of gradient accumulation only from the gradients and parameters",
-        (Hook(AFTER_STEP, "Notes that a step has ended with an update", Kind.REGISTERED),),
+        modules=_OPTIMIZER,
+        installer=None,
+        without="`Session` tells the end of gradient accumulation only from the gradients and parameters",
+        hooks=(Hook(AFTER_STEP, "Notes that a step has ended with an update", Kind.REGISTERED),),
         layer=Layer.STATE,
     ),
     Feature(
         "snapshot-overlap",
-        _OPTIMIZER,
-        None,
-        "even with `checkpoint.memory_overlap`, training on a GPU waits for each snapshot",
-        (Hook(BEFORE_STEP, "Makes the update wait for the snapshot in progress", Kind.REGISTERED),),
+        modules=_OPTIMIZER,
+        installer=None,
+        without="even with `checkpoint.memory_overlap`, training on a GPU waits for each snapshot",
+        hooks=(Hook(BEFORE_STEP, "Makes the update wait for the snapshot in progress", Kind.REGISTERED),),
         on_device=True,
         layer=Layer.STATE,
     ),
     Feature(
         "optimizer-audit",
-        _OPTIMIZER,
-        None,
-        "an optimizer that was not passed to `Session` is not reported",
-        (Hook(AFTER_STEP, "Notes which optimizers step", Kind.REGISTERED),),
+        modules=_OPTIMIZER,
+        installer=None,
+        without="an optimizer that was not passed to `Session` is not reported",
+        hooks=(Hook(AFTER_STEP, "Notes which optimizers step", Kind.REGISTERED),),
         layer=Layer.STATE,
     ),
     Feature(
         "scheduler-audit",
-        ("torch.optim.lr_scheduler",),
-        None,
-        "a scheduler that was not passed to `Session` is not reported",
-        (Hook("LRScheduler.step", "Notes which schedulers step, also in each subclass"),),
+        modules=("torch.optim.lr_scheduler",),
+        installer=None,
+        without="a scheduler that was not passed to `Session` is not reported",
+        hooks=(Hook("LRScheduler.step", "Notes which schedulers step, also in each subclass"),),
         layer=Layer.STATE,
     ),
     Feature(
         "input-audit",
-        ("torch.nn.modules.module",),
-        None,
-        "`Session` does not compare the inputs of repeated steps",
-        _hooks(
+        modules=("torch.nn.modules.module",),
+        installer=None,
+        without="`Session` does not compare the inputs of repeated steps",
+        hooks=_hooks(
             "_forward_pre_hooks _forward_pre_hooks_with_kwargs",
             "Samples the model's first input in a step",
             Kind.ATTRIBUTE,
@@ -1330,10 +1360,10 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "session-loader",
-        _LOADER,
-        None,
-        "`Session` refuses a DataLoader",
-        (
+        modules=_LOADER,
+        installer=None,
+        without="`Session` refuses a DataLoader",
+        hooks=(
             *_hooks(
                 "DataLoader.sampler DataLoader.batch_sampler DataLoader.worker_init_fn "
                 "_BaseDataLoaderIter._index_sampler",
@@ -1347,35 +1377,37 @@ _ON_REQUEST: Final = (
     ),
     Feature(
         "stream-workers",
-        ("torch.utils.data._utils.worker",),
-        None,
-        "`Loader` refuses an iterable dataset",
-        (Hook("_worker_info", "Keeps the dataset from splitting its samples among workers", Kind.ATTRIBUTE),),
+        modules=("torch.utils.data._utils.worker",),
+        installer=None,
+        without="`Loader` refuses an iterable dataset",
+        hooks=(Hook("_worker_info", "Keeps the dataset from splitting its samples among workers", Kind.ATTRIBUTE),),
         essential=True,
         layer=Layer.STATE,
     ),
     Feature(
         "pipeline-resume",
-        _STAGE,
-        None,
-        "a pipeline's shape inference changes random numbers and buffers after a resume",
-        (Hook("_PipelineStageBase._prepare_forward_infra", "Undoes the effects of its forward pass", Kind.INSTANCE),),
+        modules=_STAGE,
+        installer=None,
+        without="a pipeline's shape inference changes random numbers and buffers after a resume",
+        hooks=(
+            Hook("_PipelineStageBase._prepare_forward_infra", "Undoes the effects of its forward pass", Kind.INSTANCE),
+        ),
         layer=Layer.STATE,
     ),
     Feature(
         "standby-libraries",
-        ("os",),
-        None,
-        "a standby may import torch before a shared library that the script loads first",
-        (Hook("ctypes.dlopen", "Records the libraries that the script loads between its imports", Kind.AUDIT),),
+        modules=("os",),
+        installer=None,
+        without="a standby may import torch before a shared library that the script loads first",
+        hooks=(Hook("ctypes.dlopen", "Records the libraries that the script loads between its imports", Kind.AUDIT),),
         essential=True,
     ),
     Feature(
         "drill",
-        _OPTIMIZER,
-        None,
-        "`zrun drill` injects no faults and compares no rates",
-        (Hook(BEFORE_STEP, "Records the learning rates, and injects a fault", Kind.REGISTERED),),
+        modules=_OPTIMIZER,
+        installer=None,
+        without="`zrun drill` injects no faults and compares no rates",
+        hooks=(Hook(BEFORE_STEP, "Records the learning rates, and injects a fault", Kind.REGISTERED),),
         essential=True,
         layer=Layer.RESTART,
     ),

@@ -23,7 +23,9 @@ def consecutive_crashes(job: Job, incident: Incident) -> int:
         return 0
     count = 0
     for attempt in reversed(job.attempts):
-        if attempt.number <= job.launched_after or attempt.incident is None or attempt.completed > attempt.best_before:
+        is_of_earlier_launch = attempt.number <= job.launched_after
+        has_progressed = attempt.completed > attempt.best_before
+        if is_of_earlier_launch or attempt.incident is None or has_progressed:
             break
         fault = job.incidents[attempt.incident - 1]
         if _faulty_node(fault) != node or fault.opened_at - attempt.ordered_at > SHORT_ATTEMPT_S:

@@ -75,7 +75,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
 
     if failure.outage in _REASON_BY_KIND:
         why = _REASON_BY_KIND[Outage(failure.outage)]
-    elif _failed_in_set_up(job, failure) and _earlier_attempts(job) and _has_taken_a_step(job):
+    elif _failed_in_set_up(job, failure) and _earlier_outage_attempts(job) and _has_taken_a_step(job):
         why = _DISGUISED_REASON
     else:
         return verdict
@@ -112,7 +112,7 @@ def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | 
 
 def _wait_briefly(job: Job, attempt: AttemptRecord, incident: Incident, delay_s: float, awaited: str) -> Wait:
     """Decide the wait of a job that has never taken a step. It is short, since a server's address may be mistyped."""
-    first_attempt = next(iter(_earlier_attempts(job)), attempt)
+    first_attempt = next(iter(_earlier_outage_attempts(job)), attempt)
     attempt_s = incident.opened_at - attempt.ordered_at
     # The longest delay after which another attempt of the same length would still end in time. If the first attempt
     # began at 0 s, and this one has run from 14 s to 24 s, that is 40 - 24 - 10 = 6 s.
@@ -156,7 +156,7 @@ def is_waiting(job: Job) -> bool:
     return job.stage is Stage.RETRYING and incident is not None and incident.waited
 
 
-def _earlier_attempts(job: Job) -> list[AttemptRecord]:
+def _earlier_outage_attempts(job: Job) -> list[AttemptRecord]:
     """Return the attempts before the current one that the same outage has ended, oldest first."""
     attempts: list[AttemptRecord] = []
     # Go back as far as the user's latest launch or resume, or the last attempt that got further than all before it.
@@ -173,7 +173,8 @@ def _earlier_attempts(job: Job) -> list[AttemptRecord]:
 
 def _incidents(job: Job, latest: Incident) -> list[Incident]:
     """Return the incidents of the current outage, oldest first."""
-    return [*(job.incidents[attempt.incident - 1] for attempt in _earlier_attempts(job) if attempt.incident), latest]
+    earlier = [job.incidents[attempt.incident - 1] for attempt in _earlier_outage_attempts(job) if attempt.incident]
+    return [*earlier, latest]
 
 
 def _duration_s(job: Job, latest: Incident) -> float:
