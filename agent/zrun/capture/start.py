@@ -80,7 +80,8 @@ class Loops:
         files = ChangedFiles(tracker)
 
         if entry is not None and rank.settings.committed is not None:
-            # zrun's checkpoints are the loop's, and must not keep the script from being given its own.
+            # `committed` is the step of zrun's newest checkpoint. While it is set, zrun neither passes the script its
+            # own checkpoint nor hides a save of the script that was cut off. Both are needed if the loop is refused.
             rank.settings = replace(rank.settings, committed=None)
             tracker.handover.set_aside_unfinished()
 
@@ -121,6 +122,7 @@ class Loops:
             refusal.report(self._rank, "zrun does not resume this loop", declined)
             return start
 
+        # The edited loops find this object under a built-in name, from whichever module they are in.
         setattr(builtins, rewriting.HOOKS, self)
         for module in {level.module for level in nest.levels}:
             if module == "__main__":
@@ -142,7 +144,8 @@ class Loops:
     def _install(
         self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType
     ) -> None:
-        if self._rank.child:
+        """Create the Capture, now that the script has imported torch."""
+        if self._rank.child:  # a process that the rank has forked
             return
         try:
             from zrun.capture.capture import Capture
@@ -153,6 +156,7 @@ class Loops:
         except Exception as error:
             declined = error if isinstance(error, RefusalError) else RefusalError(summarize(error))
             if start.plan is not None:
+                # The script was not given its own checkpoint, so it must not go on. This ends the rank.
                 exits.refuse_resume(self._rank, declined)
             refusal.report(self._rank, "zrun does not save this loop", declined)
 
@@ -163,7 +167,13 @@ class Loops:
         if self._capture is not None:
             self._capture.script_ended(error)
 
-    # For the edited loops
+    # The edited loops call the methods below, where `level` is 0 for the outermost loop:
+    #
+    #     enter(level)
+    #     for target in over(level, iterable):    or: while awaits(level) or test:
+    #         if skips(level): continue           true until the saved iteration is reached
+    #         ...
+    #     leave(level)
 
     def enter(self, level: int) -> None:
         self._call("enter", level)
@@ -210,6 +220,7 @@ def _levels_in(nest: Nest, module: str) -> dict[int, int]:
 
 
 def _edit_script(nest: Nest, code: CodeType) -> CodeType:
+    """Return the script's code with its loops edited, or unchanged if it was not compiled from the nest's source."""
     source = next(level.source for level in nest.levels if level.module == "__main__")
     return code if source.scope_of(code) is None else rewriting.rewrite(source, _levels_in(nest, "__main__"))
 

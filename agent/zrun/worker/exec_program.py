@@ -1,4 +1,8 @@
-"""`launcher: exec`: replaces the rank with a program. Runs as the rank's script, so reexec.py sees the exec."""
+"""Replaces the rank's Python process with another program, such as a shell script, for `launcher: exec`.
+
+This module runs as the rank's script. So zrun's hook on `os.execv` (reexec.py) is in place, and turns hang detection
+off for a program that it cannot monitor.
+"""
 
 import errno
 import os
@@ -15,9 +19,12 @@ from zrun.watch.rank.script_kinds import script_kinds_of
 
 
 def main(command: list[str]) -> None:
-    # In a shell script, `python` should be the job's interpreter even if its environment was never activated.
-    # A command that the user has typed keeps the programs that it has without zrun.
+    # The rank has this folder if zrun takes over the launchers, such as torchrun, that the program starts.
     command_folder = current_rank().command
+
+    # Add the folder of the job's Python to PATH, in case its environment was never activated. For a job file it goes
+    # first, so that `python` in a shell script is the job's. For a command typed as `zrun bash train.sh` it goes last,
+    # so that the command finds the same programs as without zrun.
     is_typed = command_folder is not None and not command_folder.context().is_job_file
     path = os.get_exec_path()
     if missing := [folder for folder in training_folders() if folder not in path]:
@@ -25,13 +32,15 @@ def main(command: list[str]) -> None:
 
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and a program would inherit that
         signal.signal(number, signal.SIG_DFL)
-    current_rank().lower_flag(Flag.DUMP_READY)  # the signal that requests stacks would kill the program
+    # Tell the agent not to request stacks any more. It does so with a signal, which would kill the program.
+    current_rank().lower_flag(Flag.DUMP_READY)
 
     local = Path(command[0])
     program = str(local.absolute()) if local.is_file() else shutil.which(command[0])
     if program is None:
         sys.exit(f"{command[0]}: command not found")
-    if command_folder is None:  # no launch is taken over, so nothing will report a step
+    if command_folder is None:
+        # Without a takeover, zrun will see no step. Warn of the job's fields that therefore have no effect.
         script_kinds_of(current_rank()).warn()
 
     try:

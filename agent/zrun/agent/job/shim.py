@@ -102,7 +102,7 @@ class ShimLink:
         job = self._job
         record = self._job.machine.state.record
         self._launcher.cancel()
-        if record.living or record.groups:
+        if record.living or record.groups:  # ranks, or process groups that the script has started itself
             job.feed(e.Signalled([worker.rank for worker in record.living], time.time()))
         if job.shim is None:
             job.feed(e.CleanupFinished([]))

@@ -65,7 +65,7 @@ class Activity:
         sizes = _sizes(self.output_files.get(rank, []))
         after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
         if before is None or now - before.at > still_s:
-            return False
+            return False  # this is the first sample of this stall
 
         if self.storage_may_block(still_s):
             return True

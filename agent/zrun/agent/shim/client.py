@@ -48,7 +48,11 @@ ShimStarter = Callable[[Sequence[str], int, int, int], ShimProcess]
 
 
 class GuestShim:
-    """A shim that a launch's takeover process starts, kills and reaps on the agent's behalf. Raises OSError."""
+    """The shim of a launch that shares the agent of an outer job, such as `zrun python sweep.py`.
+
+    The agent does not start this shim itself. It asks the launch's takeover process, which also kills and reaps it.
+    Raises OSError.
+    """
 
     pid = None
 
@@ -136,8 +140,9 @@ class ShimClient:
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
         self._leased = False
-        """Whether the shim has been given a lease, and so must be told when that ends."""
+        """Whether the last `share_lease` has passed a lease, so that the shim must be told when it ends."""
         self._lease_s = MAX_PAUSE_S
+        """The timeout for keepalives that `lease` has set last."""
         self.spawned = 0
         """The id of the latest spawn. Messages about earlier ones are stale."""
 
@@ -186,8 +191,12 @@ class ShimClient:
     def activate(self, ranks: dict[int, str], host: str, port: int, first: int = 0) -> None:
         """Turn standbys into ranks. Answered by one "rank" each and "activated", or by "not-activated".
 
-        The lowest rank hosts the store at `host`, or on all addresses if that is empty; with port 0, none does. `first`
-        is the rank offset for standbys that were numbered from 0.
+        Args:
+            ranks: For each rank, its packed environment and arguments.
+            host: Where the lowest rank hosts torch's rendezvous store. "" means on all addresses.
+            port: The port of that store, or 0 if none of these ranks hosts it.
+            first: What to add to a standby's number to get its rank, if the standbys were numbered from 0.
+
         """
         self.spawned += 1
         configs = {str(rank): text for rank, text in ranks.items()}
@@ -224,7 +233,10 @@ class ShimClient:
         self._send({"do": "signal", "ranks": list(ranks), "signal": number})
 
     def kill(self, number: int, *, name_strays: bool = False) -> None:
-        """Kill the job's processes. Answered by a "swept" message whose id is `number`."""
+        """Kill the job's processes. `number` identifies this request, and comes back as the id of the answer, "swept".
+
+        With `name_strays`, the answer lists the processes that the script has left running.
+        """
         self._send({"do": "kill", "id": number, "name_strays": name_strays})
 
     def lease(self, lease_s: float) -> None:
@@ -234,7 +246,7 @@ class ShimClient:
         self._send({"do": "lease", "lease_s": lease_s, "outlive": True})
 
     def share_lease(self, state: LeaseState | None) -> None:
-        """Pass on the node's lease, which the shim takes over if these calls stop."""
+        """Tell the shim about the node's lease from the coordinator, so that it can renew it if the agent stalls."""
         if state is not None or self._leased:
             self._send({"do": "lease-state", "state": state})
         self._leased = state is not None
@@ -282,7 +294,9 @@ class ShimClient:
 
         if self._process is not None:
             self._process.kill()  # an unreaped child, so its pid cannot have been reused
-        self._on_message({"said": "still", "for_s": SHIM_TIMEOUT_S})
+        self._on_message({"said": "still", "for_s": SHIM_TIMEOUT_S})  # "the shim has stood still"
+
+        # Normally the socket closes now, and `_read` cancels this task during the sleep.
         await asyncio.sleep(HANG_UP_S)
         if self._reading is not None:
             self._reading.cancel()

@@ -46,6 +46,7 @@ A WeakKeyDictionary would never drop an entry with persistent workers, because i
 pass -> loader -> iterator.
 """
 _CALLER_DEPTH: Final = 16
+"""How many frames of each read's stack are kept."""
 
 
 class StandIns:
@@ -59,6 +60,7 @@ class StandIns:
         batch = self.recent[0]
         self.unserved = max(0, self.unserved - 1)
         later_batches = len(self.recent) - 1
+        # Repeat the oldest batch until the later ones suffice for the remaining reads. Never drop the last.
         if later_batches > 0 and later_batches >= self.unserved:
             self.recent.popleft()
         return batch
@@ -74,11 +76,11 @@ class LoopPass:
         self.first_read: dict[str, Any] | GlobalStates | None = None
         """The random generators' states before the first batch. Without workers, that is when the sampler shuffles."""
         self.counters = stream_integers_of(loader)
-        """The integers of the loader's stream, as they were before the pass began."""
+        """An IterableDataset's integer attributes before the pass, such as an `epoch` by which it shuffles."""
         self.premises: dict[str, Any] | None = None
         """The loader's settings after the first batch, which must not change during the pass."""
         self.callers: list[tuple[CodeType, int]] = []
-        """The lines on the stack at its latest read."""
+        """The lines on the stack at its latest read. They show which of the script's loops reads this pass."""
 
         self.restored: int | None = None
         """The index of the saved pass that it continues, or None for a new pass."""
@@ -123,8 +125,10 @@ class Passes:
         self._live_passes: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
         """The passes that are alive, in the order of their beginnings."""
         self._count = 0
+        """How many passes have begun. It provides the keys of `_live_passes`."""
         self._is_restoring = False
         self._others = OtherLoaders()
+        """Saves the persistent workers of loaders that are not being read, such as the one for validation."""
         self._thread = threading.main_thread().ident
 
     def install(self, patches: Patches) -> None:
@@ -150,6 +154,7 @@ class Passes:
         if loop_pass is not None:
             self._count += 1
             self._live_passes[self._count] = loop_pass
+        # Store None too: with persistent workers, torch reuses the iterator, which still holds its previous pass.
         if hasattr(iterator, "__dict__") and not self._is_restoring:
             vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
@@ -185,8 +190,10 @@ class Passes:
         return batch
 
     def _note_read(self, loop_pass: LoopPass) -> None:
+        """Record where the script reads this pass and, at its first read, the random generators' states."""
         if threading.get_ident() != self._thread:
             self.problem = f"another thread reads the DataLoader of {type(loop_pass.loader.dataset).__name__}"
+        # Frames 0 and 1 are this method and `_read`.
         stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
         loop_pass.callers = [(frame.f_code, frame.f_lineno) for frame in stack]
         if loop_pass.first_read is None:
@@ -252,12 +259,14 @@ class Passes:
         # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
+        # `iter(loader)` is about to run again, and must find the stream's counters as it did the first time.
         rewind(loader, state.get("counters", []))
 
         reader = PassReader(self._guard, loader)
         loop_pass = LoopPass(reader, loader)
         self._is_restoring = True
         try:
+            # Get a new iterator that stands after the saved batch, and the last few batches before that place.
             successor, recent = replay_pass(reader, loader, state)
         finally:
             self._is_restoring = False

@@ -64,13 +64,12 @@ class Catalog:
                 self.entries[path] = entry
 
     def _is_unchanged(self, entry: Entry) -> bool:
-        """Return whether the entry's path still holds the checkpoint that this save has written.
-
-        A `saving` entry has the stamp from before a save whose end was not recorded.
-        """
+        """Return whether the entry's path still holds the checkpoint that this save has written."""
         stamp = self.stamp_for_resume(entry["path"])
         if entry["event"] == "saved":
             return stamp is not None and stamp == entry["stamp"]
+        # The end of this save was not recorded, so the entry has the stamp from before it began. Here a different
+        # stamp is the good sign: it shows that the save has got as far as its last file.
         return stamp not in (None, entry["stamp"])
 
     def add(self, path: Path, fields: dict[str, Any], *, ended_at: float) -> None:
@@ -101,11 +100,11 @@ class Catalog:
     # Selecting
 
     def select_for_resume(self, state: Candidate | None, without: Container[Path] = ()) -> Selection:
-        """Raises UnreadableError if the storage keeps failing."""
+        """Choose among zrun's `state` and the checkpoints not in `without`. Raises UnreadableError if storage fails."""
         return reads.insist(f"{self.format.framework}'s checkpoint", lambda: self._select(state, without=without))
 
     def _select_in_training(self) -> Selection:
-        """A checkpoint that cannot be read just now replaces nothing, and is not promised."""
+        """Choose the checkpoint that a restart would use, or none after a storage error, which must not end the job."""
         try:
             return self._select()
         except OSError:
@@ -122,14 +121,16 @@ class Catalog:
     def _candidate(self, path: Path) -> Candidate:
         entry = self.entries[path]
         step = entry.get("step") or self.format.to_candidate(path).step
-        # It lacks changed tensors or objects, or a signal handler may have written it in the middle of a step.
+        # A resume from a *lossy* checkpoint loses trained state. It lacks changed tensors or objects ("unsaved",
+        # "omitted"), or a signal handler may have written it in the middle of a step ("after_stop").
         lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop")))
         return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
 
     def _inspect(self, candidate: Candidate) -> Candidate:
+        """Check the candidate's files, and return it with its `defect` and what it `lacks` filled in."""
         checkpoint = chooser.inspected(self.format.find_defect, candidate)
         if checkpoint.defect:
-            with suppress(*reads.ABSENT):
+            with suppress(*reads.ABSENT):  # the errors for a missing file
                 return replace(checkpoint, lacks=Lack.RANKS) if self.format.is_usable(checkpoint.path) else checkpoint
         return replace(checkpoint, lacks=self.format.lacks)
 
@@ -146,6 +147,7 @@ class Catalog:
         return OtherSave(chosen.step, self._saved_at.get(chosen.path))
 
     def has_fixed_size(self, path: Path) -> bool:
+        """Return whether the checkpoint loads only on the number of ranks that has saved it."""
         with extra_saves_of(self._rank).untracked():
             return has_fixed_size(path)
 
@@ -154,7 +156,9 @@ class Catalog:
         chosen = self._select_in_training()
         if chosen.path is None or self._rank.settings.resume == "never" or self._step_of_save.get(chosen.path) != step:
             return None
+
         candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
         lacks = "a part of the trained state" if candidate.lossy else str(chosen.lacks)
+        # A restart prefers this checkpoint to zrun's state only if it is more than `lead` steps newer.
         terms = SaveTerms(how=f"which {self.format.framework} loads", lacks=lacks, lead=chooser.lead_needed(candidate))
         return chosen.path, terms

@@ -44,6 +44,7 @@ def next_try(outcomes: Iterable[TryOutcome], count: int) -> Try:
             failed_tries = 0
             has_died_once = False
         elif outcome is TryOutcome.REFUSED or (outcome is TryOutcome.DIED and has_died_once):
+            # A round has `count + 1` tries. With three values that all fail, it tries 0, 1, 2 and 0.
             failed_tries = (failed_tries + 1) % (count + 1)
             has_died_once = False
         else:

@@ -26,7 +26,7 @@ class LoadedAttributes:
 
     @contextmanager
     def watching(self, find: Callable[[], Attributes], guard: Guard) -> Iterator[None]:
-        """Surround a step of the loading. `guard` covers the bookkeeping."""
+        """Surround a part of the load. `find` returns the finder of attributes, and `guard` catches zrun's errors."""
         self.was_loaded = True
         before = None
         with guard:

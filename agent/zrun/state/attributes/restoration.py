@@ -1,14 +1,16 @@
 """Puts the attributes that AttributeState has saved back into a restarted script, which may have been edited.
 
-A saved value is not restored if it is exempt, describes the dead process (`clocks`, `markers`), or no longer fits the
-script (`edits`). Whatever may make the training differ is reported.
+An *owner* is an object whose attributes are saved, such as a callback. Each attribute has a *path* and a *record*:
 
-An *owner* is an object whose attributes are saved, such as a callback, and the `finder` lists the live ones. *Start
-hooks* are the framework's callbacks for the start of training and of an epoch. A *marker* is a flag such as
-`self.hooks_registered`, and its Verdict says whether the work that it stands for was lost with the process.
+    "callback.count"     {"tensors": 70}            any ordinary value, with or without tensors
+    "callback.ema"       {"state": {...}}           a state_dict(); likewise "module" and "generator"
+    "callback.writer"    {"omitted": "the reason"}  a value that could not be saved
 
-A record has its value under the key "state" (a state_dict()), "module", "generator" or "tensors" (anything else), or
-says under "omitted" why it could not be saved. The attribute name SELF stands for the owner's own state_dict().
+The attribute name SELF stands for the owner's own state_dict().
+
+An attribute is not restored if it is exempt, if an edit has removed it, or if it is a *marker*: a flag such as
+`self.hooks_registered`, which stands for work that was lost with the old process. Whatever may make the training differ
+is reported.
 """
 
 import inspect
@@ -45,9 +47,18 @@ _REMOVED_HINT: Final = "If you have removed or renamed it, its state starts over
 class Restoration:
     """Restores the saved `records` of one resume, which are keyed by `owner.attribute`.
 
-    `apply` runs after each start hook, and `report` after the last. `outlines` describes the values that this process's
-    set-up has made. Each path ends up in `restored`, in `left` if it is rightly left to the script, or in `problems`.
-    The last two give the reason.
+    The framework's callbacks for the start of training and of an epoch, the *start hooks*, may create or reset
+    attributes. So `apply` runs after each of them, and `report` after the last. Each path ends up in `restored`, in
+    `left` if it is rightly left to the script, or in `problems`. The last two give the reason.
+
+    Args:
+        finder: Lists the live owners, and the attribute names that their methods mention.
+        records: What was saved.
+        outlines: Summaries of the values that this process's set-up has made. A record's "outline" is that from the
+            earlier set-up, so a difference shows an edit.
+        source: Reads the source of the owners' methods.
+        clocks: Recognizes values such as `time.time()`.
+
     """
 
     def __init__(
@@ -78,7 +89,7 @@ class Restoration:
         """Turns saved values into live ones. This one is a placeholder, which each `apply` replaces."""
 
     def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
-        """Restore what can be, and return those paths. `set_up` has what this process has created or changed."""
+        """Restore what can be, and return those paths. `set_up` has the paths that this process has set by itself."""
         # The objects that this restore has built are listed attribute by attribute, as they were saved.
         survey = self._finder.find(lambda path, _: path in self.built)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
@@ -90,7 +101,7 @@ class Restoration:
         for path in self.restored:
             self.left.pop(path, None)
 
-        if final:
+        if final:  # free the saved values, and let go of the script's objects
             self.is_over = True
             self._records = {}
             self._owners.clear()
@@ -156,11 +167,14 @@ class Restoration:
     # What to restore
 
     def _follow_aliases(self, aliases: Mapping[str, str]) -> None:
-        """Rename the records of objects that an earlier release, or the script before an edit, reached another way."""
-        strays = [path for path in self._records if split_path(path)[0] not in self._owners]
-        if not strays or any(has_objects(record) for record in self._records.values()):
-            return  # a saved reference says which object is meant
-        for path in strays:
+        """Rename the records of an owner that is now listed under another path, after an edit or an upgrade of zrun.
+
+        With the alias {"model.ema": "callback.ema"}, the record "model.ema.decay" becomes "callback.ema.decay".
+        """
+        ownerless_paths = [path for path in self._records if split_path(path)[0] not in self._owners]
+        if not ownerless_paths or any(has_objects(record) for record in self._records.values()):
+            return  # records that refer to objects say themselves which object belongs at which path
+        for path in ownerless_paths:
             alias = next((outer for outer in _outer_paths(path) if outer in aliases), None)
             if alias is not None:
                 live_path = aliases[alias] + path.removeprefix(alias)
@@ -182,6 +196,7 @@ class Restoration:
         A history that was too long to save does not count, because it only begins again.
         """
         record = self._records[path]
+        # The record's own "set_up" says that the set-up creates this object, so that a restart has it too.
         if "omitted" not in record or path in set_up or record.get("set_up"):
             return False
         return not record["omitted"].endswith(TOO_LONG)
@@ -216,9 +231,9 @@ class Restoration:
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
 
     def _verdict(self, path: str, owner: Any) -> Verdict:
-        """Return the verdict on an attribute.
+        """Return whether the attribute is ordinary STATE, a marker of the old PROCESS, or zrun is UNSURE.
 
-        It is reached once, before the first restore hides what the new process had.
+        The answer is cached, because it depends on the live value, which the first restore overwrites.
         """
         if path not in self._verdicts:
             key = split_path(path)[1]
@@ -232,7 +247,7 @@ class Restoration:
         return self._verdicts[path]
 
     def _judge(self, owner: Any, key: str) -> Verdict:
-        """One verdict holds for all instances of a class."""
+        """Judge a possible marker from the source of the owner's methods, once for all instances of its class."""
         if (type(owner), key) not in self._verdicts_by_class:
             try:
                 verdict = judge_marker(owner, key, self._source, Effects(self._finder, self._source, self._is_saved))
@@ -242,6 +257,7 @@ class Restoration:
         return self._verdicts_by_class[type(owner), key]
 
     def _is_saved(self, owner: Any, key: str) -> bool:
+        """Whether this attribute has a saved value, other than the reading of a clock."""
         name = next((name for name, candidate in self._owners.items() if candidate is owner), None)
         record = self._records.get(f"{name}.{key}", {"omitted": ""})
         return "omitted" not in record and not is_clock(record.get("tensors"))
@@ -258,9 +274,11 @@ class Restoration:
 
         owner = self._owners[owner_path]
         names = self._finder.names(owner)
+        # `names.shared` has the attributes that are stored on the class, and not on the instance.
         live = owner if key == SELF else attributes_of(owner).get(key, names.shared.get(key))
-        is_scripts = names.script and key not in names.framework
-        if sources.was_edited() and is_scripts and owner_path not in self.built:
+        belongs_to_script = names.script and key not in names.framework
+        if sources.was_edited() and belongs_to_script and owner_path not in self.built:
+            # Note for `report` whether the restore overwrites a value that the user has edited.
             self._edits.before_replacing(path, record, live)
 
         if "tensors" in record:
@@ -278,6 +296,7 @@ class Restoration:
         self.restored.add(path)
 
     def _restore_value(self, path: str, owner: Any, live: Any) -> None:
+        """Restore an ordinary value: adapt it to any edit of the script, and copy it into `live` where possible."""
         key = split_path(path)[1]
         record = self._records[path]
         read_old_devices(record)

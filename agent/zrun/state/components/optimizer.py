@@ -30,9 +30,12 @@ from zrun.watch.objects.shards import Replication, Shard, is_sharded, is_wrapper
 
 Groups = list[list[torch.Tensor]]
 PARTITION_BOUND: Final = {"~partition": None}
-"""Stands for a parameter's state that cannot be cut out of the state of a flat tensor of DeepSpeed or FSDP1."""
+"""Saved in place of a parameter's state that cannot be resharded.
+
+DeepSpeed and FSDP1 optimize many parameters as one flat tensor. Only element-wise state can be split by parameter.
+"""
 _NOT_FILLABLE: Final = 0
-"""The address given to a tensor that cannot be filled in place. It always counts as taken."""
+"""What `_address` returns for a tensor that a load cannot overwrite in place, such as a sparse or expanded one."""
 
 
 def get_class_name(optimizer: Optimizer) -> str:
@@ -46,6 +49,7 @@ def is_paged(optimizer: Optimizer) -> bool:
 
 
 def _find_paged(optimizer: Optimizer) -> Any:
+    # A wrapper such as Lookahead holds the real optimizer in an attribute. `with_nested` lists both.
     for candidate in with_nested({"": local_optimizer(optimizer)}).values():
         if (
             vars(candidate).get("is_paged")
@@ -106,7 +110,10 @@ class Loading:
     previous: dict[Any, Any]
     """The optimizer's state before the load, whose tensors are filled in place."""
     taken: set[int]
-    """The addresses not to reuse, since initial state may alias other tensors."""
+    """The addresses of the tensors that must not be overwritten: the parameters, and those that are filled already.
+
+    An optimizer may initialize its state with the parameter itself, or use one tensor for two entries.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +125,7 @@ class StateAllocator:
     """The saved name and the live tensor of the entry's parameter. None for optimizer-wide state."""
     group: Mapping[str, Any] = field(default_factory=dict)
     on_host: Sequence[str] = ()
-    """The tensors that were on the host, as zrun listed them up to 0.5.0."""
+    """The names of the tensors that were on the CPU. Only checkpoints up to 0.5.0 have this list."""
 
     def fits(self, name: str, tensor: torch.Tensor) -> bool:
         """Whether a live tensor has the saved shape, dtype and kind of device."""
@@ -133,6 +140,7 @@ class StateAllocator:
         device = placement.find_device(self.source, name, self.parameter) or self._default_device(name)
         if self.parameter is not None and not self._is_counter(name):
             _, parameter = self.parameter
+            # State such as `exp_avg` gets the parameter's sharding and memory layout.
             if shape == parameter.shape and device == parameter.device and not is_wrapper(parameter):
                 return torch.empty_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
         return torch.empty(shape, dtype=dtype, device=device)
@@ -153,7 +161,9 @@ class OptimizerState:
     """Saves and loads one optimizer.
 
     `parameters` has the parameters of all models by full name (`model/0.weight`). `initial_groups` has the optimizer's
-    groups before training. If training changes them, as by unfreezing, their names are stored under the key "began".
+    groups before training.
+
+    PartitionedOptimizerState, the subclass for flat tensors, overrides helpers such as `_updated` and `_resolve`.
     """
 
     def __init__(
@@ -183,6 +193,7 @@ class OptimizerState:
         group_names = self.names()
         groups = [{"settings": encoded, "names": names} for encoded, names in zip(settings, group_names, strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
+        # If training has changed the groups, as by unfreezing a layer, `_regroup` needs to know how they began.
         if self._inner is self.optimizer and self.initial_names() != group_names:
             values[self.name]["began"] = self.initial_names()
         shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
@@ -234,9 +245,13 @@ class OptimizerState:
         return [[self._names.get(id(parameter), "") for parameter in group] for group in self._initial_groups]
 
     def _regroup(self, saved: Mapping[str, Any]) -> None:
-        """Adopt the checkpoint's parameter groups if they evolved from this script's initial groups."""
+        """Repeat the changes that training has made to the parameter groups.
+
+        Say that a script begins with [[head]], and has [[head], [backbone]] at the save. If the restarted script begins
+        with [[head]] too, it gets the saved groups. Otherwise it gets its own initial groups, which an earlier load
+        that failed may have changed.
+        """
         began_alike = saved.get("began") == self.initial_names()
-        # Otherwise use the initial groups, which undoes the regrouping by an earlier load that has failed.
         wanted = [group["names"] for group in saved["groups"]] if began_alike else self.initial_names()
         if self._inner is not self.optimizer or wanted == self.names():
             return

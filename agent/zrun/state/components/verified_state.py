@@ -66,7 +66,7 @@ def capture(
 
     used = devices.accelerators(shard.local for shard in shards)
     devices.synchronize(used)
-    # Only now: it may be the abort itself that let the device finish.
+    # Check for an abort only after the wait, because an abort also ends that wait, with collectives unfinished.
     if used:
         failure = "a communicator was aborted" if aborted() else devices.communicator_failure(used)
         if failure:

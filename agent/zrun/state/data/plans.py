@@ -23,6 +23,7 @@ class BatchPlan:
     batch_id: BatchId
     skipped: list[BatchId]
     cut: Cut
+    """The positions of this rank's micro-batches in the global batch, and the weights of their losses."""
     keys: list[list[Key]]
     """The sample keys of each of this rank's micro-batches."""
 

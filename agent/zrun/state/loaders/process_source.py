@@ -1,8 +1,12 @@
 """Takes and loads the state of a stream (an IterableDataset) or of a stateful loader in the rank's own process.
 
-A *mark* is that state before one batch. Here it has a single *part*, with the state_dict() and the random generators.
-The *origin* is the mark before the first batch. The `Track` counts the batches of a pass, says when a mark is due, and
-keeps the marks. In a *seek*, `open` starts a pass at a mark. If that leads to the wrong batches, `undo` follows.
+This lets a resume jump into a stream, instead of reading it again from its start.
+
+During training, `before_read` and `after_read` take a *mark* now and then: the state before one batch. Its content is a
+*part*, with the state_dict() and the random generators. The `Track` counts the batches of a pass as its `position`,
+says when a mark is due, and keeps the marks. The *origin* is the mark before the first batch.
+
+A resume *seeks*: `open` loads a mark and starts a pass there. If that leads to the wrong batches, `undo` follows.
 """
 
 from collections.abc import Callable, Iterator
@@ -21,9 +25,10 @@ from zrun.watch.objects.global_states import preserve_states
 
 
 class InProcess(Source):
-    """A loader with a state of its own, or a stream that is read without workers. Either is the `owner`.
+    """Marks and seeks through the state_dict() of `owner`: the loader itself, or a stream that is read without workers.
 
-    A state counts only once the next batch has arrived: a stream that has just ended may describe its next pass.
+    A state becomes a mark only once the next batch has arrived. If the stream has ended instead, the state may already
+    describe its next pass.
     """
 
     def __init__(self, loader: Any, owner: Any) -> None:
@@ -75,6 +80,7 @@ class InProcess(Source):
         return self._state.take(states)
 
     def _find_generators(self) -> None:
+        """Find the random generators that a read may draw from. With workers, reads happen in other processes."""
         if not getattr(self.loader, "num_workers", 0):
             holders = {name: getattr(self.loader, name, None) for name in ("dataset", "collate_fn")}
             self._generators = worker_generators.find_global()
@@ -101,14 +107,18 @@ class InProcess(Source):
         self._state = StreamState(self._owner, self._limit_mib)
 
     def end_pass(self) -> None:
+        """Keep a seek from affecting later epochs, as it would if the stream began each at the loaded offset."""
         self._state.end_pass()
-        keeps_streams = getattr(self.loader, "persistent_workers", False) and is_stream(self.loader)
-        if self._before_seek is not None and keeps_streams:
-            self._stop_workers()  # zrun cannot remove what the load has left in the loader's own workers
+
+        # Persistent workers have their own copies of the stream, which zrun cannot reset. So they are replaced.
+        workers_keep_streams = getattr(self.loader, "persistent_workers", False) and is_stream(self.loader)
+        if self._before_seek is not None and workers_keep_streams:
+            self._stop_workers()
             self._has_stopped_workers = True
         self._before_seek = None
 
     def begin(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Start an ordinary pass, from the beginning of the data."""
         if not self._has_stopped_workers:
             return iterate()
 
@@ -133,13 +143,17 @@ def _first_read_isolated(iterator: Iterator[Any]) -> Iterator[Any]:
 
 
 class _Backup:
-    """A stream or a loader as it was before a seek: its attributes, and the state that covers what lies deeper."""
+    """A stream or a loader as it was before a seek.
+
+    It has a shallow copy of the attributes, and the state_dict() for what a load changes inside their values.
+    """
 
     def __init__(self, owner: Any) -> None:
         streams = stream_state.nested_streams(owner).values()
         self._attributes = [(stream, dict(vars(stream))) for stream in streams]
 
-        # A DataLoader starts each pass from its beginning, and its state_dict() may start workers.
+        # Of a DataLoader, take only the dataset's state. The loader starts each pass from its beginning anyway, and
+        # its own state_dict() may start workers.
         self._state = StreamState(owner.dataset if isinstance(owner, DataLoader) else owner, stream_state.LOADER_MIB)
         self._part = self._state.take({}).part
 
@@ -148,9 +162,9 @@ class _Backup:
         if self._part is not None:
             try:
                 self._state.load(self._part)
-            except Exception:  # the seek has failed in the same way, and the re-read is checked too
+            except Exception:  # the seek's load has failed likewise, and the batches that follow are still checked
                 self._part = None
-            self._restore_attributes()
+            self._restore_attributes()  # again, because this load may have set attributes too
 
     def _restore_attributes(self) -> None:
         for stream, attributes in self._attributes:

@@ -1,19 +1,15 @@
 """Gives a framework's training loop zrun's own snapshots and checkpoints, although the script has not asked for them.
 
-The tensors are captured by live name, as for a Session, and the framework adds its loop state as an extra. Generators
-are saved and never seeded, and nothing is written to the framework's folders, so an undisturbed run is unchanged.
+The model and the optimizers are saved as for a Session. The framework adds its loop's state as an *extra*, which is any
+further object with a state_dict(). An undisturbed run is unchanged: random generators are saved but never seeded, and
+nothing is written to the framework's folders.
 
-A job has one sequence of states, which belongs to its newest training. An earlier one that a restarted script repeats
-is left to the framework's own checkpoints.
+A script may run several *trainings*, which are calls of `train()` or `fit()`. zrun keeps the states of only the newest.
+The *framework's step* counts within one training, and the *job's step* continues across them: after a first training of
+100 steps, step 5 of the second is the job's step 105.
 
-An error switches this saving off for the rest of the training. The rank then disconnects from the others, so that they
-do the same and none waits for it. The next training connects them again. Only a restore cannot fail that way: the
-framework has loaded nothing, and the tensors may be half overwritten. It ends the attempt. The state is given up only
-if it is damaged or does not fit; for other errors, see restart/resume/failed_restores.py.
-
-Two counts of steps occur. The *framework's step* counts within one training, and the *job's step* continues across
-trainings: after a first training of 100 steps, step 5 of the second is the job's step 105. An *extra* is any further
-object with a state_dict(). To *step aside* is to leave a training to the framework's checkpoints.
+If zrun cannot save a training, it *steps aside*: the training goes on with only the framework's checkpoints. An error
+during a restore ends the attempt instead, because the tensors may be half overwritten.
 """
 
 import sys
@@ -62,7 +58,7 @@ from zrun.watch.steps.training import training_of
 
 _SESSION: Final = "zrun.state.session.session"
 _STATE: Final = Path("zrun")
-"""Stands for zrun's own state among the framework's checkpoints, whose paths are absolute."""
+"""A placeholder path, under which zrun's state competes with the framework's checkpoints. Theirs are absolute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,21 +107,28 @@ class ManagedTraining(Saver):
         self._context = current_rank()
         self._training = training_of(self._context)
         self._sequence = self._context.part(StateSequence)
-        """Shared by the process's trainings. Its `open()` returns the connection among the ranks."""
+        """What the process's trainings share: the `newest` saved state, and the `step` and `values` to save next.
+
+        Only one training can `use` it at a time. Its `open()` returns the connection among the ranks.
+        """
         self._saver = self._sequence.saver
-        """Takes and restores zrun's snapshots and checkpoints, of the sequence's `step` and `values`."""
+        """Takes and restores zrun's snapshots and checkpoints."""
         self._policy: CachePolicy | None = None
+        """Decides which steps zrun writes to disk. These checkpoints are called the *cache*."""
         self._extra_saver: ExtraSaver | None = None
+        """Has the framework write a checkpoint of its own too, when a save is requested."""
 
         self.id = ""
+        """Identifies this training across attempts."""
         self._match = TrainingMatch.BEGINS
+        """How this training relates to the one whose state zrun has saved."""
         self._accepted: Saved | None = None
         """The state that `start` restores. None if the training does not resume from zrun's state."""
         self._reason = NEWEST
         """Why the accepted state is preferred to the framework's checkpoint."""
         self._offered_step = 0
         self._unclaimed_step: int | None = None
-        """The job's step at the start, while a newer state that was passed over is still valid."""
+        """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
         self._restored_step: int | None = None
         """The job's step in the state that `start` has restored."""
         self._generators: dict[str, Any] | None = None
@@ -137,6 +140,7 @@ class ManagedTraining(Saver):
         self._offset = 0
         """The job's step minus the framework's."""
         self._framework_saved = False
+        """Whether the framework has written a checkpoint of that step."""
         self._safe_points = 0
 
         self._report_ignored_resume()
@@ -193,6 +197,8 @@ class ManagedTraining(Saver):
         ranks = sequence.open()
         run_state = sequence.newest.run_state if sequence.newest is not None else {}
         saved_training_id = run_state.get("training")
+
+        # `zrun resume --step` goes back to an older state, so the framework's checkpoints must not be chosen.
         if (
             is_leader
             and saved_training_id == self._framework_checkpoints.id
@@ -298,6 +304,7 @@ class ManagedTraining(Saver):
         except CheckpointError as error:
             self.step_aside(str(error))
             return
+        # Record the optimizers' initial settings, so that a resume can warn of edits. After step 0 they are unknown.
         self._framework_checkpoints.optimizers_built(
             {} if done else settings.of_groups(state.param_groups()), restored=False
         )
@@ -311,6 +318,7 @@ class ManagedTraining(Saver):
         self._saver.save_initial(None)
 
     def _move_to(self, done: int, job_step: int) -> None:
+        """Align the two counts of steps, given that the framework has completed `done`."""
         self._sequence.continue_after(job_step)
         self._offset = self._sequence.step - done
         self._framework_step = done
@@ -338,7 +346,7 @@ class ManagedTraining(Saver):
         if context.rank == 0:
             failed_restores.record_restore(saved.step)
         if (tracker := hooks.current()) is not None:
-            tracker.resumed_elsewhere()
+            tracker.resumed_elsewhere()  # the script need not read a checkpoint of its own now
 
         message = f"resuming from zrun's state of step {saved.step}"
         if context.rank == 0 and self._reason == NEWEST:
@@ -387,12 +395,14 @@ class ManagedTraining(Saver):
             if error.code in NOT_RESTORABLE:
                 reject_earlier_states()
                 return
-            # Once the load has begun, only a LoadError counts, which stands for an error of the script or a device.
+            # `has_restored` is set when the load begins. From then on, record only a LoadError, which says that the
+            # script's code or a device has raised.
             if self._training.has_restored and not isinstance(error, LoadError):
                 return
         self._record_error(error)
 
     def _record_error(self, error: Exception) -> None:
+        """Record the error, and whether it came before the first step after a restore, which may have caused it."""
         if consensus.is_lost_peer(error):
             return
         has_stepped = self._restored_step is not None and self._training.step > self._restored_step
@@ -403,6 +413,7 @@ class ManagedTraining(Saver):
                 failed_restores.record_error(self._framework_step, error, follows_restore=False)
 
     def _call_failed(self, error: Exception) -> None:
+        """Handle an exception that has ended `train()` or `fit()`."""
         if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
             self._record_error(error)
 
@@ -454,6 +465,7 @@ class ManagedTraining(Saver):
             position, self._framework_saved = locate()
             self._advance(step, position)
         if self._extra_saver is not None:
+            # A requested save need not repeat a checkpoint that the framework has just written.
             self._extra_saver.step = None if self._framework_saved else step
         framework_steps_of(self._context).on_safe_point(step)
 
@@ -476,7 +488,8 @@ class ManagedTraining(Saver):
         self._saver.begin_step()
 
     def snapshot(self, *, last: bool) -> None:
-        # A skipped step adds no work, and the job needs the state before it if the next step raises too.
+        # Take no snapshot after a step whose batch was skipped as bad. It has added no work, and the job needs the
+        # state before it if the next step raises too.
         skipped = self._context.settings.quarantined
         if skipped and not last and any_batch_at(self._training.step) in skipped:
             return
@@ -536,12 +549,13 @@ class ManagedTraining(Saver):
                 self._advance(step, position)
                 self._framework_saved = False
                 saver.checkpoints.finish()  # a save in progress may be reading the snapshot's memory
-                saver.snapshot(last=True)
-                saver.snapshot_now(last=True)
-                saver.save_for_retry()
+                saver.snapshot(last=True)  # the usual bookkeeping at the end of a step
+                saver.snapshot_now(last=True)  # the copy itself, even if none is due
+                saver.save_for_retry()  # a checkpoint, if an earlier attempt has raised after this step
 
             saver.finish()
-            if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
+            # zrun's checkpoints may now be deleted, unless the job was stopped and will resume from them.
+            if not self.interrupted() and self._context.rank == 0:
                 with in_phase(self._context, Phase.SAVE):
                     self._sequence.cache.training_ended(
                         framework_saved=self._framework_checkpoints.newest_step() >= step
@@ -553,7 +567,8 @@ class ManagedTraining(Saver):
         was_running = self._is_running
         self._release()
         if was_running:
-            room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
+            # If a full disk has ended the training, free zrun's own space now, because the script may catch the error.
+            room.make_room(sys.exc_info()[1])
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._saver.leave()
         self._attribute_state = None
@@ -590,6 +605,7 @@ class ManagedTraining(Saver):
         self._switch_off()
 
     def _switch_off(self) -> None:
+        """Stop saving on this rank. The others notice the lost connection and stop too, so none waits for it."""
         consensus.disconnect()
         self.close()
 

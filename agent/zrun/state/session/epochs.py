@@ -1,7 +1,13 @@
 """The `for epoch: for batch:` loop of `Session.epochs`, which can resume in the middle of an epoch.
 
-The last step of an epoch is completed when the inner loop ends, but its safe point comes only after the rest of the
-outer loop's body. Validation and a scheduler step there are thus part of that step.
+    for epoch in run.epochs(10):       EpochLoop.epochs
+        ...                            the *prologue*
+        for batch in run.batches():    EpochLoop.batches
+            ...                        one step
+        ...                            validation, scheduler.step()
+
+After each step, `complete_step` counts it, and `end_step` is the safe point at which it may be saved. For an epoch's
+last step, `end_step` comes only after the rest of the outer body, so that a save includes the effects of that code.
 
 EpochLoop runs the loops. The sections after it deal with a resume in the middle of an epoch, where the start of the
 outer body runs a second time, and the script gets only the remaining batches.
@@ -39,6 +45,7 @@ class EpochLoop:
         self._exits = False
         """Whether `epochs` has entered the Loop, and so has to exit it."""
         self.count = ResumedCount(loop.context, resumed=False)
+        """Warns if the script counts the batches of a resumed epoch from 0. Each epoch gets a new one."""
 
     def epochs(self, epochs: int | range) -> Iterator[int]:
         loop = self._loop
@@ -50,13 +57,13 @@ class EpochLoop:
             )
 
         loop.require_unused("epochs")
-        if loop.stage is Stage.CREATED:
-            loop.run_state.report_early_reads()
+        if loop.stage is Stage.CREATED:  # the script has no `with Session(...)`
+            loop.run_state.report_early_reads()  # reads of `run.state` so far have missed the saved values
             loop.enter()
             self._exits = True
 
         try:
-            loop.start(None, len(numbers))
+            loop.start(None, len(numbers))  # restores the newest state, if there is one
             yield from self._run_epochs(numbers)
         except BaseException as error:
             self._leave(error)
@@ -88,8 +95,10 @@ class EpochLoop:
             try:
                 yield numbers[epoch]
             except GeneratorExit:
+                # The script has left the outer loop, as for early stopping. If it did so after the epoch's steps, end
+                # the epoch, because the script may still save.
                 if loop.step > step_before_epoch and not loop.in_step and loop.stage is Stage.LOOPING:
-                    feeder.end_epoch(epoch, loop.step)  # for a save after early stopping
+                    feeder.end_epoch(epoch, loop.step)
                 raise
 
             if self._batches is not None:
@@ -136,7 +145,7 @@ class EpochLoop:
         self._loop.leave()
         exits = self._exits
         self._exits = False
-        # A generator is closed alike after a `break` and after an exception in the script's loop.
+        # GeneratorExit may mean a `break`, or an exception on this rank alone. So `exit_unsure` starts no collective.
         if exits and isinstance(error, GeneratorExit):
             self._loop.exit_unsure()
         elif exits:
@@ -150,6 +159,7 @@ class RepeatedPrologue:
     """Undoes the effects of the code between the two `for` lines, which runs again when an epoch is resumed.
 
     The restored state already includes them, so a scheduler would step twice and a running metric would be reset.
+    The constructor copies the state before that code, and `undo` puts it back. Weights are only checked, not copied.
     """
 
     def __init__(self, context: RankContext, train_state: TrainState, state: RunState) -> None:
@@ -160,9 +170,11 @@ class RepeatedPrologue:
         self._stateful = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
         self._groups = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()
+        # With `rng: stream`, the generators are not seeded at each step, so repeated draws would shift all later ones.
         self._rng = rng.capture() if context.settings.rng == "stream" else None
 
     def _live_versions(self) -> list[int]:
+        """Return torch's counts of the in-place changes to each parameter."""
         parameters = self._train_state.parameters().values()
         return [parameter._version for parameter in parameters if not parameter.is_inference()]  # noqa: SLF001
 
@@ -228,7 +240,11 @@ class ResumedCount:
         """The places at which the script has read `run.batch_index`."""
 
     def check(self) -> None:
-        """Report a risk, unless the script uses the value of `run.batch_index`, or merely loops over the batches."""
+        """Report a risk, unless the script's source shows that its count is right, or that it has none.
+
+        The count is taken as right if the script uses `run.batch_index` for more than a test like `== 0`. There is none
+        if `run.batches()` goes straight into a `for`, at most through a progress bar.
+        """
         due = self._due
         self._due = False
         if due and all(map(only_tests_batch_index, self.index_reads)) and not only_iterates_batches(self.batches_call):

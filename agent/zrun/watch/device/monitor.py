@@ -41,7 +41,8 @@ class DeviceMonitor:
     def poll(self, at_boundary: bool) -> None:
         rank = self._rank
         heartbeat = rank.heartbeat
-        # This acts only on the watcher thread, which keeps running while the training thread hangs.
+        # The training thread polls between steps, with `at_boundary`. Act only when zrun's watcher thread polls,
+        # because that keeps running while the training thread hangs.
         if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
 
@@ -69,11 +70,15 @@ class DeviceMonitor:
             heartbeat.put_device_status(None)
 
     def _sample(self, heartbeat: HeartbeatWriter, module: Any) -> None:
-        """Publish the device's positions. Any progress resets `pending_since`, so an old one shows a stuck device."""
+        """Publish which collective the device has reached in each process group, with two times.
+
+        `moved_at` is when it last reached a collective while the host stood still, or 0. `pending_since` is when it
+        last showed any progress, so an old value means a stuck device.
+        """
         host_moved_at = heartbeat.host_moved_at()
         now = time.monotonic()
         positions = self._markers.positions()
-        if positions is None:
+        if positions is None:  # a CUDA graph is being captured, so events cannot be queried
             self._status = None
             heartbeat.put_device_status(None)
             return
@@ -81,10 +86,13 @@ class DeviceMonitor:
         status = self._status
         has_progressed = True
         if status is None or status.host_moved_at != host_moved_at:
+            # This is the first sample since the host has stopped.
             status = DeviceStatus(host_moved_at, moved_at=0.0, pending_since=now, positions=positions)
         elif status.positions != positions:
+            # The device has reached another collective.
             status = DeviceStatus(host_moved_at, moved_at=now, pending_since=now, positions=positions)
         elif not status.has_pending_marker and self._probe.query():
+            # The device is past all markers, and has finished the probe that an earlier sample recorded below.
             status = status._replace(pending_since=now)
         else:
             has_progressed = False

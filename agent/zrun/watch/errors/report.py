@@ -157,7 +157,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         "batch": heartbeat.batch() if heartbeat else None,
         "collective": heartbeat.collective() if heartbeat else None,
         "device_step": rank.device_steps.finished if rank.device_steps else None,
-        "boundary": rank.boundary,
+        "boundary": rank.boundary,  # the last step after which zrun could have saved
         "data": rank.part(StepData).contents(),
         "epoch": rank.part(StepData).epoch_place(),
     }

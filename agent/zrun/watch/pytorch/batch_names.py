@@ -8,7 +8,7 @@ from zrun.watch.objects import digests
 from zrun.watch.objects.indices import describe_indices
 
 last_digest: Final[dict[int, int | None]] = {}
-"""The digest of the stream's batch that was named last, by the batch's `id`. The data cursor need not repeat it."""
+"""Caches the digest of the latest stream batch under `id(batch)`, so that the data cursor need not compute it again."""
 
 
 class NamedBatch(NamedTuple):

@@ -26,6 +26,7 @@ def check(rank: RankContext, passes: int) -> None:
     if passes == _PASSES_WITHOUT_OPTIMIZER and has_optimizer():
         return
 
+    # Tell the agent that nothing protects this loop's work. With `is_due`, a step that does come reports again.
     protection.report((), "no-optimizer")
     protection.is_due = True
     if rank.settings.capture_loop:

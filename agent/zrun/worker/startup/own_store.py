@@ -1,8 +1,11 @@
 """Lets a script that picks its own port host its own rendezvous store.
 
-With TORCHELASTIC_USE_AGENT_STORE, torch expects the launcher to host the store on whichever port the script names, and
-waits there until its timeout. Without the variable, it would fail to listen on the port of zrun's store. So the
-variable is set for each store by whether that one exists already.
+TORCHELASTIC_USE_AGENT_STORE tells torch whether the launcher hosts the store. Neither value suits every script:
+
+    True     Rank 0 only connects. If the script has picked its own port, it waits there in vain until its timeout.
+    False    Rank 0 hosts the store. If the script uses the port of zrun's store, it finds that port taken.
+
+So each time that torch creates a store, a hook sets the variable by whether one already listens at that address.
 """
 
 from collections.abc import Callable
@@ -37,7 +40,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
         with guard:
             return _without_old_keys(rank, store, arguments["port"])
-        return store
+        return store  # reached only if the guard has caught an error
 
     def rendezvous(original: Callable[..., Any], url: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Give a worker of mp.spawn the address of zrun's store, unless the script has set one.
@@ -60,13 +63,19 @@ def _is_hosted(hostname: str, port: int) -> bool:
     zruns_store = launcher_variables.store
     if (hostname, port) == (zruns_store.address, zruns_store.port):
         return True
+    # A busy port is taken for a store only if one is expected there: zrun's under another host name, or a launcher's.
     may_be_hosted = port == zruns_store.port or env.get(_USE_AGENT_STORE) == "True"
     return may_be_hosted and not is_free(port)
 
 
 def _without_old_keys(rank: RankContext, store: Any, port: int) -> Any:
-    """Hide the keys of earlier workers behind a prefix. Under `python`, each set of workers would have a new store."""
+    """Return the store, with a prefix for its keys if earlier workers of the script have used it.
+
+    Say that a script calls `mp.spawn` twice. Under plain `python`, each set of workers hosts a new store. Here both
+    sets use zrun's, so the second would read the addresses that the first has left in it.
+    """
     zruns_store = launcher_variables.store
+    # This process is such a worker, or the script itself while it has workers.
     among_workers = rank.spawned or script_children.living_workers()
     is_private_store = port == zruns_store.port and zruns_store.is_private  # zrun's own, in a job of one rank
     had_earlier_workers = zruns_store.generation > 0

@@ -61,8 +61,12 @@ _RETRY_S: Final = 0.5
 _EXPLAIN_S: Final = 30.0
 """A node that has waited this long for the first node says what it has tried."""
 _HEALTH_S: Final = 6.0
-"""Long enough for the agent to take a second SIGINT as the order to kill."""
+"""The interval between checks on the first node.
+
+Each check may send the agent a SIGINT. The interval is long enough for it to take the second as the order to kill.
+"""
 _LONGEST_ANSWER: Final = 600
+"""How many characters of the failed connections' errors a message quotes."""
 _TASK_PATIENCE_S: Final = 45.0
 """Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
 
@@ -84,7 +88,7 @@ class _Job:
     token: str
     run_dir: Path
     submitted: str | None
-    """Tells journals apart: a first node without its run directory continues the job in a new one."""
+    """The time of submission. It changes if the first node loses its run directory, and so begins a new journal."""
 
     def publish(self, *folders: RunFolder) -> None:
         """Say where the coordinator is, except in the first node's own run directory."""
@@ -108,6 +112,9 @@ def join(
     observer: RunObserver,
 ) -> int:
     """Serve the job at the endpoint until it ends. If the first node is replaced, serve the job of its successor.
+
+    `layout` says how to pass the ranks' output through. `observer` is told which run directory this node uses, and
+    knows whether the first node skips this launch because an earlier run has finished it.
 
     Raises ZrunError if this node cannot join or loses the first node.
     """
@@ -189,6 +196,7 @@ def _serve(
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.streams is not None:
+            # If this command exits early, the process that prints the output stays until the agent has exited too.
             display.streams.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
@@ -199,7 +207,7 @@ def _serve(
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
         node_code = Exit.PREEMPTED if job_code is None and signal.SIGTERM in received_signals else job_code
-        signals.protect_exit_code(node_code)
+        signals.protect_exit_code(node_code)  # from srun's SIGTERM, which may follow another task's exit
 
     if node_code is not None:
         state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
@@ -260,8 +268,8 @@ def _follow(
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
-    The signals in `passed` end the job on all nodes. The agent handles the others. If the first node comes back with
-    another job or journal, this node's ranks have no peers left, and the agent must end them.
+    The signals in `passed` end the job on all nodes. The agent handles the others. `task` is given if this node is a
+    task of srun, whose script may handle Slurm's warning of the time limit itself.
     """
     received: set[int] = set()
     checked_at = time.monotonic()
@@ -269,13 +277,13 @@ def _follow(
     while agent.poll() is None:
         for number in signals.wait(0.1):
             if task is not None and number == signal.SIGTERM:
-                task.pass_on_term()
+                task.pass_on_term()  # a script that has been warned may be waiting for this signal
             if task is not None and number in WARNINGS:
                 _pass_on_warning(job, task, number)
             elif number not in passed:
                 agent.send_signal(number)
             elif not _request_stop(job, number, again=number in received):
-                agent.send_signal(signal.SIGINT)
+                agent.send_signal(signal.SIGINT)  # the request has failed, so stop at least this node
             received.add(number)
         display.show_new_lines()
 

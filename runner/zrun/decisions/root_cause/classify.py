@@ -153,7 +153,8 @@ def is_disk_full(failure: Failure) -> bool:
     if failure.code == ErrorCode.DISK_FULL:
         return True
     # `full_disks` lists the places that were found full when the rank failed.
-    if failure.code == ErrorCode.WRITE_FAILED:  # it has no errno; an outage means that the rank's probe has fitted
+    if failure.code == ErrorCode.WRITE_FAILED:
+        # This error has no errno. If a test write has found room, the rank has reported an outage instead.
         return bool(failure.full_disks) and not failure.outage
     if failure.kind is FailureKind.SIGNALED and failure.signal == "SIGBUS":
         return bool(failure.full_disks)  # a mapped file that cannot grow

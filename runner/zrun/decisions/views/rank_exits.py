@@ -19,8 +19,9 @@ def rank_exits_view(attempt: AttemptRecord, incident: Incident | None) -> list[R
         for failure in attempt.ends.get(node, ())
         if failure.kind not in _NODE_FAILURES
     }
+    # Rank -1 stands for the node itself.
     view = {rank: _reported_exit(failure, incident) for rank, failure in failures.items() if rank >= 0}
-    if attempt.down:
+    if attempt.down:  # all processes are gone, so the remaining ranks have ended too
         for rank, node in _nodes_by_rank(attempt).items():
             view.setdefault(rank, _inferred_exit(rank, node, attempt, incident))
     return [view[rank] for rank in sorted(view)]

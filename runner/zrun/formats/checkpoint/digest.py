@@ -113,6 +113,7 @@ class SplitCheck:
     def __init__(self, wanted: str, size: int, min_part: int) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
         pieces_per_part = (min_part + _PIECE_BYTES - 1) // _PIECE_BYTES
+        # With `size + 1`, which is never 0, one part covers all the data.
         part_bytes = pieces_per_part * _PIECE_BYTES if algorithm == _CRC_ALGORITHM else size + 1
         # Even empty data gets one part.
         self.parts = [

@@ -42,6 +42,8 @@ def find_unused(directory: StoragePath) -> Path | None:
     # So may a draft: a snapshot that is written, but not yet committed. It has a receipt for each rank's file.
     receipts = [receipt for draft, layout in find_finished(directory) for receipt in draft.receipts(layout).values()]
     is_needed_by_draft = any(receipt.omitted.bytes for receipt in receipts)
+
+    # Keep the store if anything refers to it, or if a checkpoint is unreadable and so might.
     state = SavedState(
         is_readable=all(checkpoint.trouble is None for checkpoint in checkpoints),
         is_referred_to=is_needed_by_draft or any(manifest.omitted is not None for manifest in manifests),

@@ -1,12 +1,12 @@
 """Compares a command with the records of releases up to 0.4.0, so that their runs still resume.
 
-Those releases left out more variables, and knew of a temporary file only that it was new. What they have recorded must
-be equal. A word that they expected to change must be one that may change today.
+A command resumes an earlier run only if it counts as the same command. Some of its parts may differ all the same, such
+as a port or the name of a temporary file. Such a difference is accepted only if both the old release and today's rules
+expect that part to change.
 
-An old record has a `Word` for each argument, and a digest for each variable. Today's command comes as Values
-(values.py). A Value's `shape` is its `text` with placeholders for the parts that may change, as in `--port=<port>`. So
-`shape == text` means that nothing in it may change. `is_written` says that the command has written the file that the
-value names, and `is_place` that results may be stored under that name.
+An old record has a `Word` for each argument, and a digest for each environment variable. Today's command has a `Value`
+for each. For example, one with the `text` "--port=29500" has the `shape` "--port=<port>", in which a placeholder stands
+for the part that may change.
 """
 
 import hashlib
@@ -73,11 +73,12 @@ def changed_variables(
         left_out: The variables that were not recorded because their values looked new.
 
     """
-    # Begin with the recorded variables that still count towards an identity, and are no longer set.
+    # Begin with the recorded variables that are no longer set. `counting` drops those that today's rules ignore.
     changed = counting(dict.fromkeys(recorded, "")).keys() - now.keys()
     for name, value in now.items():
         if name in left_out:
-            # There is no old value to compare with. Accept today's if it has a changing part too, such as a time.
+            # There is no old value to compare with. Accept today's if it has a changing part too, such as a time,
+            # unless it names a file that the command has written, whose content may differ.
             is_same = value.shape != value.text and not value.is_written
         else:
             is_same = bool(_UNRECORDED.fullmatch(name)) or recorded.get(name) == digest([job, value.text])
@@ -98,16 +99,18 @@ def compare_words(recorded: Sequence[Word], now: Sequence[Value], read: Collecti
     changed = [(position, word, value) for position, (word, value) in pairs if word.digest != digest(value.text)]
     return Differences(
         tuple(position for position, word, value in changed if not _may_differ(word, value, read)),
+        # If the name of an output folder has changed, the script will look for its earlier results elsewhere.
         has_moved=any(word.kind is Kind.PLACE or value.is_place for _, word, value in changed),
     )
 
 
 def _may_differ(word: Word, value: Value, read: Collection[str]) -> bool:
-    """Whether a word that has changed still counts as the same. A settings file must have a content that was read."""
+    """Whether an argument whose text has changed still counts as the same."""
     if word.kind is Kind.FIXED or value.shape == value.text:
-        return False
+        return False  # the old release or today's rules expect no change
     if word.kind is Kind.INPUT and value.content:
-        # The old record has no digest of the file, so compare with what the ranks have read.
+        # It names a generated file, as in `--config=/tmp/a1b2.yaml`, whose content must be the same. The old record has
+        # no digest of that file, so compare it with the files that the old ranks have read.
         with suppress(OSError):
             return hashlib.sha256(Path(value.text.rpartition("=")[2]).read_bytes()).hexdigest() in read
         return False

@@ -2,8 +2,9 @@
 
 The plan is advisory: failing to compute it never prevents a launch.
 
-A *plan* estimates the memory and communication of each parallelism strategy, with one row for each. Its inputs come
-from the job file's `plan` block, and `origins` says where zrun has found the others.
+A *plan* estimates the memory and communication of each parallelism strategy, with one row for each. It is computed from
+`inputs`, such as the model's size and the number of ranks. Their class is named `Plan`, after the job file's `plan`
+block in which the user gives them.
 """
 
 from dataclasses import replace
@@ -53,16 +54,18 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
     from zrun.launch import local_plan  # only now, because most launches do not know their model
     from zrun.plan.launch_check import check_launch, find_row
 
+    # For each input that zrun fills in itself, the calls below note here where its value came from.
     origins: dict[str, str] = {}
     if here:
         inputs = _with_local_defaults(spec, inputs, origins)
     if inputs.world is None:
-        return []
+        return []  # the number of ranks is not known before the job has its nodes
 
-    every_s = planning.every_s(spec, context)
-    plan = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, every_s, origins)
+    checkpoint_interval_s = planning.every_s(spec, context)
+    plan = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, checkpoint_interval_s, origins)
     atomic_files.write_json(folder.plan, {**plan, "asked": inputs_json})
 
+    # Find the row of the strategy that the job uses: the one in its file, or else that of an earlier run.
     earlier = planning.earlier_run(context)
     used_row = find_row(plan, inputs.strategy or earlier["strategy"], earlier["shard_group"])
     return check_launch(plan, used_row)

@@ -1,8 +1,11 @@
 """Recreates a saved value, or changes a live one in place. It calls no constructor of the script.
 
-A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
-what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
-does not exist or cannot be made.
+A *node* is the dict that describes one saved object. Its "shape" is what cannot be changed in place, such as a class or
+a size, and its "content" is what can. For example, `deque(maxlen=5)` has the kind LIST and the shape
+`["collections", "deque", 5]`.
+
+The restorer makes a value with `assemble` if its items must exist first, as for a tuple, and otherwise with `build`.
+Both return MISSING if they cannot. `set_content` and `assign` change a value that exists.
 """
 
 import os
@@ -36,8 +39,9 @@ def assemble(node: Node, items: list[Any]) -> Any:
         return MethodType(*items)
     if kind == Kind.PARTIAL:
         function = partial(items[0])
-        # The items are the function, its arguments and its keywords.
-        function.__setstate__((*items, None))  # type: ignore[attr-defined]  # it keeps the dict, which is filled later
+        # The items are the function, its arguments and its keywords. The restorer fills the dict of keywords later, so
+        # it is passed through __setstate__: the constructor would copy it.
+        function.__setstate__((*items, None))  # type: ignore[attr-defined]
         return function
     if kind == Kind.TUPLE:
         module, class_name, *_ = node["shape"]
@@ -45,7 +49,8 @@ def assemble(node: Node, items: list[Any]) -> Any:
             return tuple.__new__(find_class(module, class_name), items)  # type: ignore[arg-type]
         return MISSING
 
-    (base,) = items  # the array or tensor that is viewed
+    # The remaining kind is a NumPy array that shares the memory of `base`, which is a tensor or another array.
+    (base,) = items
     dtype, shape, strides, offset = node["shape"]
     if isinstance(base, torch.Tensor):
         return base.detach().numpy()
@@ -67,7 +72,7 @@ def build(node: Node) -> Any:
     if kind == Kind.LOG and Path(node["content"]).exists():
         # The content is the log's path, and the shape is the rest of its mode, such as "b".
         return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
-    if kind == Kind.CLOSED:
+    if kind == Kind.CLOSED:  # a closed file, for which any other closed file will do
         with open(os.devnull) as closed:  # noqa: PTH123
             return closed
     if kind == Kind.RANDOM:
@@ -104,13 +109,17 @@ def _build_instance(kind: Any, shape: list[Any]) -> Any:
 
 def _build_generator(module: str, name: str, bits: str, device: str) -> Any:
     """Make a random generator of this class. `bits` names NumPy's bit generator."""
-    kind = find_class(module, name)
-    if kind is torch.Generator:
+    generator_class = find_class(module, name)
+    if generator_class is torch.Generator:
         return torch.Generator(device)
-    if kind is random.Random or name == "RandomState":
-        return MISSING if kind is None else kind()
-    of_numpy = getattr(sys.modules.get("numpy.random"), bits, None)
-    return MISSING if kind is None or of_numpy is None or name != "Generator" else kind(of_numpy())
+    if generator_class is random.Random or name == "RandomState":
+        return MISSING if generator_class is None else generator_class()
+    bit_generator_class = getattr(sys.modules.get("numpy.random"), bits, None)
+    return (
+        MISSING
+        if generator_class is None or bit_generator_class is None or name != "Generator"
+        else generator_class(bit_generator_class())
+    )
 
 
 def set_content(node: Node, value: Any) -> None:
@@ -120,9 +129,11 @@ def set_content(node: Node, value: Any) -> None:
     if kind == Kind.RANDOM:
         _set_random_state(value, *content)
     elif kind == Kind.SET and isinstance(value, set):
+        # The order in which a set iterates depends on the size of its hash table. Bulk operations would resize that
+        # differently than training did, so items are removed and added one by one.
         saved = dict.fromkeys(map(atoms.decode, content))
         for item in [item for item in value if item not in saved]:
-            set.discard(value, item)  # one by one, as in training, because the order depends on the table's size
+            set.discard(value, item)
         set.update(value, iter(saved))
     elif kind == Kind.INPUT:
         value.seek(content)
@@ -131,18 +142,19 @@ def set_content(node: Node, value: Any) -> None:
 
 
 def _set_random_state(generator: Any, words_in_hex: str, rest: Any, numpy_seed: dict[str, Any] | None = None) -> None:
+    """Restore a random generator, whose state was saved in two parts: its raw words, and the `rest`.
+
+    `numpy_seed` has the arguments of the SeedSequence from which a NumPy generator spawns further ones.
+    """
     if numpy_seed is not None:
-        bits = generator.bit_generator
+        bit_generator = generator.bit_generator
         with suppress(ValueError, TypeError):  # before NumPy 2
-            bits.__setstate__((bits.state, type(bits.seed_seq)(**numpy_seed)))
+            bit_generator.__setstate__((bit_generator.state, type(bit_generator.seed_seq)(**numpy_seed)))
     worker_generators.write(generator, worker_generators.State(bytes.fromhex(words_in_hex), rest))
 
 
 def assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:
-    """Set members of `owner`, by the names that its View has for them.
-
-    A name that ends in `]`, such as `_forward_hooks[0]`, is no attribute. Of those, only a function's are assigned.
-    """
+    """Set the variables of a scope or a suspended generator, or the attributes of any other `owner`."""
     if kind is Kind.SCOPE:
         owner.assign(changes)
     elif kind is Kind.GENERATOR:
@@ -151,13 +163,15 @@ def assign(owner: Any, kind: Kind, changes: dict[str, Any]) -> None:
         _assign_to_function(owner, changes)
     else:
         for name, value in changes.items():
+            # A tensor's `grad` and a defaultdict's `default_factory` are not stored in the object's __dict__.
             if (name == "grad" and kind in {Kind.TENSOR, Kind.HELD}) or name == "default_factory":
                 object.__setattr__(owner, name, value)
-            elif not name.endswith("]"):
+            elif not name.endswith("]"):  # a name such as `_forward_hooks[0]` is no attribute
                 set_attribute(owner, name, value)
 
 
 def _assign_to_function(function: Any, changes: dict[str, Any]) -> None:
+    """Set variables of the closure (named `count`), attributes (`calls[attribute]`) or defaults (`__defaults__[0]`)."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     for name, value in changes.items():
         if name in cells:

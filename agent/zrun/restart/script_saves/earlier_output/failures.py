@@ -31,7 +31,7 @@ FAILED: Final = "set-up-failed"
 It has the `checkpoint` and the `arguments` that zrun had passed, if any, and may have the digest of the `error`.
 """
 _PASSED: Final = frozenset({"stepped", "session", "training"})
-"""The ledger events that show a set-up to have passed."""
+"""The ledger events that show a completed set-up: a first step, or the start of a Session or a framework's training."""
 
 
 class ScriptProgress(Protocol):
@@ -45,13 +45,15 @@ class ScriptProgress(Protocol):
 class FailureExaminer:
     """Compares the script's error with the earlier attempts' `entries` of the ledger, and with their `checkpoints`.
 
-    The `handover` knows which checkpoint zrun has `passed` to the script, if any. No method changes anything.
+    The `handover` gives a restarted script its checkpoint through its arguments. `handover.passed` is that checkpoint,
+    or None. No method of this class changes anything.
     """
 
     def __init__(
         self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, checkpoints: Files
     ) -> None:
         self.has_passed_before = any(entry["event"] in _PASSED for entry in entries)
+        """Whether an earlier attempt has got through its set-up."""
         self.previous_failures = [
             entry for entry in entries if entry["event"] == FAILED and entry["attempt"] == rank.attempt - 1
         ]
@@ -71,17 +73,23 @@ class FailureExaminer:
 
     def had_nothing_to_do(self, progress: ScriptProgress) -> bool:
         """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
+        # A framework's training is logged as "training" when it begins, and as "trained" when it has finished.
         trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
         return progress.has_resumed() or trainings[-1:] == ["trained"]
 
     def describe(
         self, error: BaseException | None, progress: ScriptProgress, *, is_exit: bool, is_aside: bool
     ) -> SetUpFailure:
-        """`is_exit` says that the script has chosen to end, and `is_aside` that its folder is renamed already."""
+        """Collect the facts from which retries.py decides.
+
+        `is_exit` says that the script has chosen to end, and `is_aside` that its folder is renamed already.
+        """
         errors = [] if error is None else report.chain(error)
         folders_in_error: frozenset[Path] = frozenset()
         likely_outputs: frozenset[Path] = frozenset()
         with suppress(OSError):  # a folder that cannot be checked is not moved
+            # Only the job's own folders may be renamed. Prefer those that the error names, and otherwise guess the
+            # output folder from the script's arguments.
             own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
             folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
             if not is_aside:
@@ -119,7 +127,8 @@ class FailureExaminer:
     def _is_from_argument(self, error: BaseException) -> bool:
         """Return whether the error seems to come from the checkpoint that zrun has passed.
 
-        A script that refuses its folder does so in the same way whatever zrun passes to it.
+        An error about an existing folder is the same whichever checkpoint zrun passes. So if the error has changed
+        together with the arguments, they are its likely cause.
         """
         passed = self._handover.passed
         if passed is None:
@@ -131,9 +140,10 @@ class FailureExaminer:
         if errors_with_other_arguments:
             return own_errors.digest_of(error) not in errors_with_other_arguments
 
-        # With nothing to compare, go by whether the error quotes the path, unless that may be the output folder.
-        is_output = passed.path == passed.folder and passed.number is None
-        return not is_output and any(passed.path in summary_of(cause) for cause in report.chain(error))
+        # With nothing to compare, go by whether the error quotes the checkpoint's path. That proves nothing for a
+        # folder without a number, such as `out` rather than `out/step-100`, which may be the output folder itself.
+        may_be_output_folder = passed.path == passed.folder and passed.number is None
+        return not may_be_output_folder and any(passed.path in summary_of(cause) for cause in report.chain(error))
 
 
 def _is_outside(error: BaseException) -> bool:
