@@ -136,6 +136,7 @@ class Loops:
         if env.get(env.ADDED_RANK):  # the script has started this rank, and chosen its arguments
             return planned.find_nest(ranks=None, arguments=None)
 
+        # Only a command that runs once per node, such as `zrun python train.py`, has these "variables".
         is_command = json.loads(env.get(env.COMMAND) or "{}").get("variables") is not None
         if is_command and self._rank.world_size == 1:  # the job's command may yet start further ranks
             return planned.find_nest(ranks=None, arguments=arguments)

@@ -60,15 +60,18 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
         if state.spare_requested:
             forget(state)
             state.out.append(DropStandbys("this node is no longer a spare"))
-    elif not (state.spare_requested or state.shim_requested) and _may_try(state):
-        state.standby_tries += 1
-        if state.shim_ready:
-            state.spare_requested = True
-            state.out.append(PrepareSpare(order.spare, "this node is a spare"))
+        return
+    if state.spare_requested or state.shim_requested or not _may_try(state):
+        return
+
+    state.standby_tries += 1
+    if state.shim_ready:
+        state.spare_requested = True
+        state.out.append(PrepareSpare(order.spare, "this node is a spare"))
+    else:
         # The shim starts the standbys, so they are requested on a later call, once it is ready.
-        else:
-            state.shim_requested = True
-            state.out.append(EnsureShim("a spare node needs standbys"))
+        state.shim_requested = True
+        state.out.append(EnsureShim("a spare node needs standbys"))
 
 
 def _may_try(state: NodeState) -> bool:

@@ -259,8 +259,8 @@ class Restoration:
     def _is_saved(self, owner: Any, key: str) -> bool:
         """Whether this attribute has a saved value, other than the reading of a clock."""
         name = next((name for name, candidate in self._owners.items() if candidate is owner), None)
-        record = self._records.get(f"{name}.{key}", {"omitted": ""})
-        return "omitted" not in record and not is_clock(record.get("tensors"))
+        record = self._records.get(f"{name}.{key}")
+        return record is not None and "omitted" not in record and not is_clock(record.get("tensors"))
 
     # Restoring
 
@@ -302,10 +302,10 @@ class Restoration:
         read_old_devices(record)
         saved = self._edits.fitted(path, record, record["tensors"], lambda: live, is_state_dict=False)
 
-        def is_reading(value: Any) -> bool:
+        def is_clock_reading(value: Any) -> bool:
             return self._clocks.clock_of(value, type(owner), key) is not None
 
-        set_attribute(owner, key, self._unpacker.merged(live, saved, is_reading))
+        set_attribute(owner, key, self._unpacker.merged(live, saved, is_clock_reading))
 
     def _restore_module(self, module: Any, saved: Mapping[str, torch.Tensor]) -> None:
         tensors = self._finder.tensors_of(module)

@@ -274,6 +274,7 @@ class OptimizerState:
         self._regroup(source.values[self.name])
         self._allocate_paged_state(source, skip)
 
+        # Replace the entries of `optimizer.state`. `loading` keeps the old ones, whose tensors are reused.
         state = self._inner.state
         shared = self.shared_state()
         taken = {_address(parameter) for parameter in self._parameters.values()} | {_NOT_FILLABLE}
@@ -286,8 +287,12 @@ class OptimizerState:
                     state[parameter] = entry
         if (key := f"{self.name}/shared") in source.values:
             state.update(self._read(loading, key, shared, StateAllocator(source)))
-        source.finish()
+        source.finish()  # completes the queued reads
 
+        self._load_hyperparameters(source)
+
+    def _load_hyperparameters(self, source: CheckpointReader) -> None:
+        """Restore each group's `lr`, `betas` and so on, also in the local optimizer of ZeroRedundancyOptimizer."""
         for live_group, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
             for key, value in saved["settings"].items():
                 current = live_group.get(key)

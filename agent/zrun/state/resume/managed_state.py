@@ -315,7 +315,7 @@ class ManagedTraining(Saver):
         if defers_claim:
             self._unclaimed_step = self._sequence.step
         self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not defers_claim)
-        self._saver.save_initial(None)
+        self._saver.save_initial(restored=None)
 
     def _move_to(self, done: int, job_step: int) -> None:
         """Align the two counts of steps, given that the framework has completed `done`."""
@@ -360,8 +360,7 @@ class ManagedTraining(Saver):
         verifier = verifier_of(self._context)
         # The verifier records the steps after each capture, so that a resume from it can be compared with them.
         state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
-        # With None, no snapshot is taken of a restored step.
-        self._saver.start_snapshots(None)
+        self._saver.start_snapshots(restored=None)  # even after a restore, whose step thus gets no new snapshot
         self._policy = CachePolicy(sequence, self._framework_checkpoints, self._offset)
         self._saver.policy = self._policy
         self._saver.after_snapshot = self._snapshot_frameworks_save
@@ -429,7 +428,8 @@ class ManagedTraining(Saver):
         """Report a training that begins at step 0, although zrun had saved more of it."""
         context = self._context
         starts_over = self.active and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
-        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache.
+        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache. `rejected_before` is
+        # the first attempt whose states are still valid.
         had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
         if starts_over and had_state:
             context.report_risk(

@@ -42,7 +42,7 @@ class EpochLoop:
         self._loop = loop
         self._batches: Iterator[Any] | None = None
         """What `batches` will return in the current epoch."""
-        self._exits = False
+        self._must_exit_loop = False
         """Whether `epochs` has entered the Loop, and so has to exit it."""
         self.count = ResumedCount(loop.context, resumed=False)
         """Warns if the script counts the batches of a resumed epoch from 0. Each epoch gets a new one."""
@@ -60,10 +60,10 @@ class EpochLoop:
         if loop.stage is Stage.CREATED:  # the script has no `with Session(...)`
             loop.run_state.report_early_reads()  # reads of `run.state` so far have missed the saved values
             loop.enter()
-            self._exits = True
+            self._must_exit_loop = True
 
         try:
-            loop.start(None, len(numbers))  # restores the newest state, if there is one
+            loop.start(total=None, epochs=len(numbers))  # restores the newest state, if there is one
             yield from self._run_epochs(numbers)
         except BaseException as error:
             self._leave(error)
@@ -143,12 +143,12 @@ class EpochLoop:
 
     def _leave(self, error: BaseException | None) -> None:
         self._loop.leave()
-        exits = self._exits
-        self._exits = False
+        must_exit = self._must_exit_loop
+        self._must_exit_loop = False
         # GeneratorExit may mean a `break`, or an exception on this rank alone. So `exit_unsure` starts no collective.
-        if exits and isinstance(error, GeneratorExit):
+        if must_exit and isinstance(error, GeneratorExit):
             self._loop.exit_unsure()
-        elif exits:
+        elif must_exit:
             self._loop.exit(error)
 
 

@@ -6,9 +6,8 @@ back at another address, rewriting them keeps the agent alive, and with it the s
 `join` waits until the first node has a live job. `_serve` then starts this node's agent, and `_follow` shows the ranks'
 output, passes on signals and checks on the first node until that agent exits.
 
-Only the first node writes spec.json. So wherever this module looks for that file, it asks whether the folder is the
-first node's own run directory, on shared storage. With `spec.joins_tasks`, the nodes are the tasks of one srun. They
-print to one log, so only the first node announces the job.
+With `spec.joins_tasks`, the nodes are the tasks of one srun. They print to one log, so only the first node announces
+the job.
 """
 
 import ipaddress
@@ -79,6 +78,11 @@ class _LockedOutError(NotAllowedError):
         self.address = address
 
 
+def _is_shared(folder: RunFolder) -> bool:
+    """Whether this is the first node's own run directory, on shared storage. Only that node writes spec.json."""
+    return folder.spec_json.exists()
+
+
 @dataclass(frozen=True, slots=True)
 class _Job:
     """The first node's job, and how to reach its coordinator."""
@@ -93,7 +97,7 @@ class _Job:
     def publish(self, *folders: RunFolder) -> None:
         """Say where the coordinator is, except in the first node's own run directory."""
         for folder in folders:
-            if not folder.spec_json.exists():
+            if not _is_shared(folder):
                 atomic_files.write_bytes(folder.token, self.token.encode())
                 atomic_files.write_json(folder.coordinator, {"address": self.address})
 
@@ -165,7 +169,7 @@ def _serve(
             return _find_job(spec, rendezvous, runs_dir)
         return None
 
-    folder = RunFolder(job.run_dir if RunFolder(job.run_dir).spec_json.exists() else runs_dir / job.id)
+    folder = RunFolder(job.run_dir if _is_shared(RunFolder(job.run_dir)) else runs_dir / job.id)
     private_files.make_unversioned_folder(folder.root)
     private_files.make_folder(node_dir := folder.node(ranks.node))
     lines = RankLines(folder, ranks=ranks)
@@ -190,7 +194,7 @@ def _serve(
             registry.register(job.id, spec.name, folder.root)
 
         variables = {env.NODE_COMMAND: private_folder}
-        if not folder.spec_json.exists():
+        if not _is_shared(folder):
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
         display = Display(lines, Passthrough(layout) if layout is not None else None)
@@ -200,9 +204,7 @@ def _serve(
             display.streams.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
-        received_signals = _follow(
-            agent, command, job, folders, display, signals, passed=stop_signals, find_live_job=find_live_job, task=task
-        )
+        received_signals = _follow(agent, command, job, folders, display, signals, stop_signals, find_live_job, task)
         job_code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
@@ -217,7 +219,9 @@ def _serve(
     if job_code is not None:
         if not spec.joins_tasks:
             console.say(f"zrun: {job.id} ended with exit code {job_code}; the first node has the details")
-        return job_code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
+        if job_code != Exit.DONE:
+            return job_code
+        return Exit.OWN_FAILURE if lost_output else Exit.DONE
 
     # A task of srun cannot be started again by itself.
     hint = "the first node has the details" if slurm_job.step() else "run the command again to rejoin"
@@ -251,7 +255,7 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
     """Leave an unshared run directory the status that commands show while no coordinator answers."""
     status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
     with suppress(OSError):
-        if not folder.spec_json.exists():
+        if not _is_shared(folder):
             atomic_files.write_json(folder.verdict, status)
 
 
@@ -262,13 +266,13 @@ def _follow(
     folders: tuple[RunFolder, ...],
     display: Display,
     signals: SignalQueue,
-    passed: frozenset[int],
+    stop_signals: frozenset[int],
     find_live_job: Callable[[], _Job | None],
     task: TaskSignals | None = None,
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
-    The signals in `passed` end the job on all nodes. The agent handles the others. `task` is given if this node is a
+    The `stop_signals` end the job on all nodes. The agent handles the others. `task` is given if this node is a
     task of srun, whose script may handle Slurm's warning of the time limit itself.
     """
     received: set[int] = set()
@@ -280,7 +284,7 @@ def _follow(
                 task.pass_on_term()  # a script that has been warned may be waiting for this signal
             if task is not None and number in WARNINGS:
                 _pass_on_warning(job, task, number)
-            elif number not in passed:
+            elif number not in stop_signals:
                 agent.send_signal(number)
             elif not _request_stop(job, number, again=number in received):
                 agent.send_signal(signal.SIGINT)  # the request has failed, so stop at least this node
@@ -289,24 +293,32 @@ def _follow(
 
         if time.monotonic() - checked_at >= _HEALTH_S:
             missed_checks = 0 if job.is_live() else missed_checks + 1
-            live_job = job
-            if missed_checks > 1:
-                live_job = find_live_job() or job
-            # The same job and journal have another address or token, so the agent can stay.
-            if live_job != job and (live_job.id, live_job.submitted) == (job.id, job.submitted):
-                with suppress(OSError):  # the script may have deleted the folders
-                    live_job.publish(*folders)
-                    job = live_job
-                    console.say(f"zrun: the first node is back, at {job.address}")
-            # Another job, or this job with a new journal, has taken the first node's place.
-            if live_job != job:
-                if live_job.id == job.id:
-                    command.mark_replaced()
-                agent.send_signal(signal.SIGINT)  # repeated until the agent stops waiting for a save
+            if missed_checks > 1 and (live_job := find_live_job()) and live_job != job:
+                job = _handle_new_first_node(job, live_job, agent, command, folders)
             checked_at = time.monotonic()
     while display.show_new_lines():
         pass
     return received
+
+
+def _handle_new_first_node(
+    job: _Job, live_job: _Job, agent: "subprocess.Popen[bytes]", command: NodeCommand, folders: tuple[RunFolder, ...]
+) -> _Job:
+    """React to a first node that answers with `live_job` instead of `job`. Return the one that the agent now serves."""
+    # If only the address or the token has changed, the agent can reconnect.
+    if (live_job.id, live_job.submitted) == (job.id, job.submitted):
+        with suppress(OSError):  # the script may have deleted the folders
+            live_job.publish(*folders)
+            job = live_job
+            console.say(f"zrun: the first node is back, at {job.address}")
+    if job == live_job:
+        return job
+
+    # The agent cannot go on with its job, so it must end this node's ranks, and exit.
+    if live_job.id == job.id:
+        command.mark_replaced()  # tells the agent that a new first node continues the run
+    agent.send_signal(signal.SIGINT)  # repeated at each check, until the agent stops waiting for a save
+    return job
 
 
 def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:

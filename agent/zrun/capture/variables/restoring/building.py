@@ -92,17 +92,17 @@ def build(node: Node) -> Any:
     return _build_instance(saved_class, shape)
 
 
-def _build_instance(kind: Any, shape: list[Any]) -> Any:
+def _build_instance(saved_class: Any, shape: list[Any]) -> Any:
     """Make an empty instance through its built-in base."""
     bases = (OrderedDict, defaultdict, dict, list, deque, SimpleNamespace, object)
-    base: Any = next(candidate for candidate in bases if issubclass(kind, candidate))
-    instance = base.__new__(kind)
+    base: Any = next(candidate for candidate in bases if issubclass(saved_class, candidate))
+    instance = base.__new__(saved_class)
     if base is deque:
         _, _, maxlen = shape
         deque.__init__(instance, (), maxlen)
-    elif issubclass(kind, nn.Module):
+    elif issubclass(saved_class, nn.Module):
         nn.Module.__init__(instance)
-    elif issubclass(kind, DataLoader):
+    elif issubclass(saved_class, DataLoader):
         set_attribute(instance, "_iterator", None)
     return instance
 
@@ -114,12 +114,12 @@ def _build_generator(module: str, name: str, bits: str, device: str) -> Any:
         return torch.Generator(device)
     if generator_class is random.Random or name == "RandomState":
         return MISSING if generator_class is None else generator_class()
+
+    # What remains is NumPy's Generator, which wraps a bit generator such as PCG64.
     bit_generator_class = getattr(sys.modules.get("numpy.random"), bits, None)
-    return (
-        MISSING
-        if generator_class is None or bit_generator_class is None or name != "Generator"
-        else generator_class(bit_generator_class())
-    )
+    if generator_class is None or bit_generator_class is None or name != "Generator":
+        return MISSING
+    return generator_class(bit_generator_class())
 
 
 def set_content(node: Node, value: Any) -> None:

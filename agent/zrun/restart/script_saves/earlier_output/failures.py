@@ -30,7 +30,7 @@ FAILED: Final = "set-up-failed"
 
 It has the `checkpoint` and the `arguments` that zrun had passed, if any, and may have the digest of the `error`.
 """
-_PASSED: Final = frozenset({"stepped", "session", "training"})
+_AFTER_SET_UP: Final = frozenset({"stepped", "session", "training"})
 """The ledger events that show a completed set-up: a first step, or the start of a Session or a framework's training."""
 
 
@@ -52,7 +52,7 @@ class FailureExaminer:
     def __init__(
         self, rank: RankContext, ledger: Ledger, entries: list[Entry], handover: Handover, checkpoints: Files
     ) -> None:
-        self.has_passed_before = any(entry["event"] in _PASSED for entry in entries)
+        self.has_passed_before = any(entry["event"] in _AFTER_SET_UP for entry in entries)
         """Whether an earlier attempt has got through its set-up."""
         self.previous_failures = [
             entry for entry in entries if entry["event"] == FAILED and entry["attempt"] == rank.attempt - 1
