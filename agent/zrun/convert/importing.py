@@ -120,7 +120,7 @@ def _add_optimizer(
     parameters_by_group = [encode(list(group["params"]), component) for group in groups]
     settings = encode_settings(component, groups, tensors)
     values[component] = {
-        "kind": "",
+        "kind": "",  # the optimizer's class, which a state dict does not name; the restore fills it in
         "groups": [
             {"settings": group_settings, "names": group_names}
             for group_settings, group_names in zip(settings, parameters_by_group, strict=True)

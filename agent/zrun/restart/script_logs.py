@@ -3,8 +3,8 @@
 A resumed job does not repeat the steps whose rows were still buffered. Files are therefore flushed at the end of each
 step and phase, and by the watcher thread while the training thread is blocked.
 
-This wraps `open`. Its audit event names the file but not the object, and finding that would take a scan of the whole
-heap.
+To find the files, this module wraps `open`. An audit hook would not do: it gets the path but not the file object, and
+finding that would take a scan of the whole heap.
 """
 
 import functools

@@ -64,7 +64,8 @@ def answer(
     """Judge the resume by the restored states first, then by the steps, and then by the saved files.
 
     `compared` is the comparison of the disturbed run with the baseline, and `control` that of a second undisturbed run.
-    `finished` says that the disturbed run got to its end.
+    `finished` says that the disturbed run got to its end. `restores` compares each restored state with the one that
+    was saved, and `files` compares the files that the two runs have saved.
     """
     if restores is not None and restores.differences:  # chance has no part in that
         return Answer(Resume.WRONG, restores.differences[0], _blame(compared, control).by_chance)

@@ -1,7 +1,8 @@
 """Lets `zrun resume` start a launch without the command above it, which had prepared its variables and files.
 
-The launch record keeps the variables that the command had set, except for credentials. `restore` sets them again, after
-checking that the files which the command had made are still as they were.
+For example, a shell script exports variables, writes a configuration file, and then calls torchrun. The launch record
+keeps the variables that this command had set, except for credentials. `restore` sets them again, after checking that
+the files which the command had made are still as they were.
 """
 
 from collections.abc import Mapping
@@ -24,11 +25,15 @@ class NotRepeatableError(Exception):
 
 
 def to_store(changes: Mapping[str, str | None], spec: JobSpec) -> tuple[dict[str, str | None], list[str]]:
-    """Return the changed variables that may be written to the run directory, and the names of the others."""
+    """Return the changed variables that may be written to the run directory, and the names of those withheld.
+
+    A value of None means that the command has removed the variable.
+    """
     secrets = env.select(spec.secret_names)
     stored: dict[str, str | None] = {}
     withheld = []
     for name, value in changes.items():
+        # A known secret within the value is replaced by a reference to its name, which `restore` resolves again.
         text = value and secret_references.hide(value, secrets)
         if not env.is_text(name) or env.is_reserved(name):
             continue
@@ -51,7 +56,9 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
     restored = {
         name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()
     }
-    # The launch's own words follow those of its command.
+
+    # Any word of the launch and any variable may name a file that the command had made. Pair each text with the Value
+    # that was recorded for it, which describes that file. The recorded words end with the launch's own.
     words = record.identity.words[len(record.identity.words) - len(spec.run) :]
     variables = record.identity.variables
     values = [*zip(spec.run, words, strict=True), *((text, variables.get(name)) for name, text in restored.items())]

@@ -99,13 +99,14 @@ class PeakMemory:
 
 
 def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> PersistentMemory:
-    """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5). hpZ adds a second copy.
+    """Divide sharded state by the group size (ZeRO, Rajbhandari et al. 2020, section 5).
 
     `choice` is a sharding strategy with its group size, and `recipe` gives the bytes per parameter of each state.
     """
     group = choice.shard_group
     strategy = choice.strategy
     parameters = model.params * recipe.parameter_bytes / (group if strategy.parameters else 1)
+    # The strategy hpZ keeps a second copy of the parameters, which is sharded over only `secondary` ranks.
     if choice.secondary:
         parameters += model.params * recipe.gather_bytes / choice.secondary
     return PersistentMemory(

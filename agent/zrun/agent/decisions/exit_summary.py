@@ -12,10 +12,12 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 def drive_last_lines(state: NodeState) -> None:
     """Emit one summary per exited rank, as soon as it is known."""
     why = state.record.ending.why if state.record.ending is not None else ""
+    # The `accountable` processes are the node's ranks, or the script's own workers if their group has failed.
     for worker in state.record.accountable.values():
         if worker.summary_written or worker.alive:
             continue
         failure = failure_of(worker, state.node, job_failing=True, why=why)
+        # The attempt is `swept` once its ranks have exited, and the node has cleaned up after them.
         text = last_line(worker, failure, why, over=state.record.swept)
         if text:
             worker.summary_written = True
@@ -23,16 +25,24 @@ def drive_last_lines(state: NodeState) -> None:
 
 
 def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: bool) -> str:
-    """Return the summary, if any. `why` is the attempt's stop reason, if known; `over` means all local ranks exited."""
+    """Return the summary of a rank that has exited, or "" if there is nothing to add to its log so far.
+
+    `why` is the reason for which the attempt ends, or "" if that is unknown. `over` says that all of the node's ranks
+    have exited.
+    """
     because = f": {why}" if why else ""
     if worker.lingered and ended_by_us(worker):
         return "ended by zrun: the script finished but the process did not exit"
     if failure is None:
         return ""
 
+    # The rank had reported its error, but zrun killed it before it could exit.
     if failure.kind in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.OOM} and ended_by_us(worker):
+        # `noticed` is a phrase such as "had caught ValueError: bad sample (data.py:10)".
         meanwhile = f"it {failure.noticed}" if failure.noticed else "its cleanup was still running"
         return f"ended by zrun while {meanwhile}{because}"
+
+    # The rank has reported no exception, so no traceback in its log explains the exit.
     if failure.exception is None and failure.message:
         return failure.message
     if failure.exception is None and failure.signal is not None:
@@ -40,6 +50,7 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
     if worker.error_report is None and worker.exit_code:
         return f"exited with code {worker.exit_code}, not ended by zrun"
 
-    # After a fault, `why` begins with the rank or ranks that the coordinator blames.
+    # The rank's own error is in its log. Point to the root cause if that lies elsewhere. After a fault, `why` begins
+    # with the rank or ranks that the coordinator blames.
     is_root_cause = why.startswith((f"rank {worker.rank}:", "ranks "))
     return f"exited on its own; the attempt ended because of {why}" if over and why and not is_root_cause else ""

@@ -188,7 +188,8 @@ class ZrunCallback(train_call.ResumingCallback):
         loss, last_logged_step = per_rank[sealed.rank]
         trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
         trainer._globalstep_last_logged = last_logged_step  # noqa: SLF001
-        # The mean loss that Trainer reports at the end still covers only this call.
+        # Trainer will add the restored loss to its total. Subtract it in advance, so that the mean loss that Trainer
+        # reports at the end still covers only this call of `train()`.
         trainer._total_loss_scalar -= sum(loss for loss, _ in per_rank) / len(per_rank)  # noqa: SLF001
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:  # noqa: ARG002

@@ -17,7 +17,9 @@ from zrun.watch.objects.shards import local_of
 from zrun.watch.pytorch.backward_loss import latest_loss, used_scalers
 
 _SAMPLED_PARAMETERS: Final = 16
+"""At most this many evenly spaced parameters go into the sum of `measure_rates_and_weights`."""
 _SAMPLED_OF_STATE: Final = 3
+"""At most this many parameters are measured by `measure_state`. Of 12, those are numbers 0, 5 and 10."""
 
 
 def measure_torch_generators() -> dict[str, Any]:

@@ -11,17 +11,19 @@ from zrun.formats.batches.records import RankRecord
 class RepeatedStream:
     """Holds the digests that the steps of an earlier attempt have recorded.
 
-    The same content proves the same samples, unless all batches look alike. Other content proves nothing by itself,
-    because an augmentation may be random. It counts only if it was that of another step, or if the same pass has
-    already repeated a step exactly.
+    A step's *content* is a list with the digest of each batch that it has read. A *pass* is one iteration over the
+    stream. Equal content in both attempts proves that a step has had the same samples.
     """
 
     def __init__(self, earlier: RankRecord) -> None:
         self._contents = {step: earlier.content_of(step) for step in earlier.steps}
         self._passes = earlier.passes
+        """For each step, the id of its pass: [number of the pass, length of the dataset, world size]."""
         self._exact_pass: list[int] | None = None
+        """The id of the latest pass in which a repeated step has had the same content as before."""
         self._last_step = max(earlier.steps, default=0)
         self._has_variety = len({digest for content in self._contents.values() for digest in content}) > 1
+        """False if all batches look alike, in which case equal content proves nothing."""
 
         # A digest identifies a step only if no pass over the stream has had it twice.
         uses = Counter(
@@ -36,13 +38,18 @@ class RepeatedStream:
         now = record.content_of(step)
         if not (before and now and self._has_variety):
             return None
-        if step == self._last_step and now[: len(before)] == before:  # the fault came between its micro-batches
+
+        # The fault may have come between the last step's micro-batches, so there [a] agrees with [a, b].
+        if step == self._last_step and now[: len(before)] == before:
             return before, before
-        # Compare only the ends, because an attempt's first step may also have read the batches that it skipped.
+
+        # An attempt's first step may also have read the batches that it skipped, so [c] agrees with [a, b, c].
         if now[-len(before) :] == before[-len(now) :]:
             self._exact_pass = self._passes[step]
             return before, now
 
+        # The content differs, which a random augmentation could explain. It cannot explain a batch that the earlier
+        # attempt had in another place, nor a difference in a pass that has already repeated a step exactly.
         is_misplaced = now[-1] != before[-1] and now[-1] in self._distinctive
         if is_misplaced or self._passes[step] == self._exact_pass:
             return before, now

@@ -61,10 +61,13 @@ class Verifier:
 
         # The pending work.
         self._restored: RestoredState | None = None
+        """The samples of zrun's own state, taken just after its restore."""
         self._resume: Resume | None = None
+        """A resume from a checkpoint. Its `candidates` are the saves that may have been loaded, with references."""
         self._looks_for_resume = False
+        """The script may have resumed by itself, which `_resume_finder` can tell."""
         self._loaded: Match | None = None
-        """How the weights compared as a framework had loaded them. It counts if no step follows."""
+        """How the weights compared just after a framework had loaded them. It is reported only if no step follows."""
 
         self._training.update_listeners.append(self._training_continues)
         self._training.epoch_listeners.append(self._step_checks.epoch_ended)
@@ -104,6 +107,7 @@ class Verifier:
     def _check_load(self, resume: Resume) -> None:
         """Compare the weights as a framework has loaded them, and load them in another way if they differ."""
         for save, reference in resume.candidates.items():
+            # Compare with the weights in the checkpoint, and ignore what the script had `changed` after that save.
             as_saved = replace(reference, changed={}, reliable=True)
             match = Match(save, as_saved, self._weights.compare(as_saved))
             if match.comparison.different and resume.reload is not None:
@@ -111,6 +115,7 @@ class Verifier:
             self._loaded = match
 
     def _training_ended(self) -> None:
+        """Drop the pending work, because the framework has left its loop."""
         resume = self._resume
         loaded = self._loaded
         self._resume = None
@@ -123,8 +128,11 @@ class Verifier:
         if self._references is None or self.guard.disabled:
             return
         with self.guard, self._paused():
+            # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
-            if resume is not None and loaded is not None:  # no step was left, and the script goes on with the model
+            # The resume had no step left, so nothing has reported its weights, which the script may go on to use.
+            # Without `by_zrun`, a difference is reported as a risk, and does not fail the resume.
+            if resume is not None and loaded is not None:
                 self._checkpoint_check.report_weights(replace(resume, by_zrun=False), loaded)
 
     # Saves
@@ -198,9 +206,11 @@ class Verifier:
         return True  # the guard has absorbed an error
 
     def check_now(self, resume: Resume, *, comparable: bool) -> None:
-        """Check a resume whose next update cannot be awaited. Its steps keep their numbers if the weights differ."""
+        """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
             with self.guard, self._paused():
+                # `_check` continues the save's count of steps if the resume is `shared`. Allow that only if the weights
+                # seem to come from that save.
                 renumbers = resume.shared and comparable and self.is_loaded(resume)
                 self._check(replace(resume, shared=renumbers), comparable=comparable)
 
@@ -210,12 +220,16 @@ class Verifier:
         """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
         optimizers = self._weights.optimizers
         if optimizer is None and self._weights.model is None:
-            return
+            return  # without a framework's model, the checks wait for an optimizer's step
+
         is_new_stage = optimizer is not None and optimizer not in optimizers
         if optimizer is not None:
+            # `optimizers` has the number of each one's latest call. Those that have stepped since this one's previous
+            # call form the current *round*. If A, B and A make the calls 7 to 9, the round began at 7.
             self._weights.round_began = optimizers.get(optimizer, self._weights.round_began)
             optimizers[optimizer] = self._steps.calls
 
+        # A save is *open* until its reference has been completed with what the script has changed since.
         follows_save_or_load = self._restored or self._saves.open_save or self._resume or self._looks_for_resume
         if follows_save_or_load and not self.guard.disabled:
             self._continue_from_state(optimizer, is_new_stage=is_new_stage)
@@ -259,6 +273,7 @@ class Verifier:
         save = match.save
         if resume.shared:  # all ranks see the same references, so they continue the count alike
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
+        # The script had changed its weights after the save, as by swapping out averaged ones. Try to repeat that.
         if match.comparison.different and match.reference.changed:
             match = check.repair(resume, match, self._references)
 

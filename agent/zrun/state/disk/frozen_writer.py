@@ -81,6 +81,7 @@ class FrozenWriter:
         def write_all() -> None:
             unwritten = shards()
             try:
+                # Each round waits for the previous file, and starts the next. A shard that has changed is given up.
                 while self._writing.wait() and unwritten and not self.failed:
                     with self._copying:
                         if self._cancelled.is_set():

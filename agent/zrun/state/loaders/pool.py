@@ -44,7 +44,7 @@ _LOOK_BACK: Final = 8
 _BEFORE_FIRST_BATCH: Final = -1
 
 clock = itertools.count()
-"""Orders the starts of passes."""
+"""A counter that orders the starts of passes, and also gives each pool a unique address."""
 
 
 class SkipPlan(NamedTuple):
@@ -138,17 +138,21 @@ class Pool:
         self.size: int = loader.num_workers
         self.stream = isinstance(loader.dataset, IterableDataset)
         self.seed = 0
+        """torch's base seed for these workers."""
         self.failed = False
+        """The workers' states cannot be restored, so the pool gives no marks."""
         self.current: PoolPass | None = None
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
         self.seeking: SeekingInit | None = None
         """The worker_init_fn that loads the saved parts of a stream, until the first pass begins."""
 
+        # A worker answers each prefetched request, and also acknowledges the start of a pass.
         self._max_owed_answers: int = loader.prefetch_factor + 1
         # The inbox is bounded, because nobody empties it after an error.
         self._inbox: deque[Report] = deque(maxlen=self.size * self._max_owed_answers)
         self.address = next(clock)
+        """The key by which the workers' reports find this pool's inbox."""
         worker_reports.inboxes[self.address] = self._inbox
 
         self._latest: list[States | None] = [None] * self.size
@@ -156,6 +160,8 @@ class Pool:
         self._unanswered: dict[int, Any] = {}
         """The requests of the current pass, by their number. Those for a stream are not kept."""
         self._probe: list[Any] = []
+        """The latest request, in a list that is empty until there is one. A dataset may create a generator only at its
+        first read, so a restored worker may have to load and drop this request before it can set that generator."""
         self._restored: PoolMark | None = None
         """The workers were told to return to this mark, and will report at the start of the next pass."""
         self._tasks: object = None
@@ -172,12 +178,14 @@ class Pool:
     def _begin_pass(self, iterator: Any) -> None:
         # torch has waited until all workers had answered everything from the previous pass.
         origin = None if self.current is None else self.mark(self._latest)
+        # Each worker's history covers what it has read ahead, the last received batches, and the state before those.
         self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
         self._tasks = iterator._task_info
         self._unanswered.clear()
         self.stream_states.clear()
 
         if self.seeking is not None:
+            # The workers of a resumed stream take their turns in the saved order.
             iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
             self.seeking = None
         self._restored = None
@@ -238,6 +246,7 @@ class Pool:
     # Saving
 
     def mark(self, states: list[States | None], pending: list[list[Any]] | None = None) -> PoolMark:
+        """Build a mark. `pending` has, for each worker, the requests that it had yet to load after its `states`."""
         return PoolMark(self.seed, list(states), self._probe, pending or [[] for _ in states])
 
     def mark_for_next_pass(self) -> PoolMark | None:

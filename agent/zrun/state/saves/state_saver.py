@@ -104,7 +104,9 @@ class StateSaver(Saver):
         """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
         self._rank = 0
         self._strategy = ""
+        """The name of the parallelism, which is stored with each save."""
         self._from_disk = False
+        """The state was restored from a checkpoint, and not from a snapshot."""
         self._asked_step: int | None = None
         """The last step for which `save_is_due` has advanced the schedules."""
         self._state: Callable[[], TrainState | None] = lambda: None
@@ -140,7 +142,8 @@ class StateSaver(Saver):
     def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int, *, claims: bool = True) -> None:
         """Continue from the live state, which is already that of the position. Call it in the place of `restore`.
 
-        Without `claims`, newer states stay valid. The caller must then call `checkpoints.claim` before any save.
+        To *claim* the checkpoint directory is to invalidate what earlier attempts have saved beyond this step. If
+        `claims` is False, the caller must call `checkpoints.claim` itself before any save.
         """
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
         self.checkpoints.adopt(fingerprint, self._position.step, claims=claims)
@@ -195,6 +198,7 @@ class StateSaver(Saver):
         return self.save_due
 
     def snapshot(self, *, last: bool) -> None:
+        """Take a snapshot if one is due after this step. The `last` step of the training gets none."""
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self._accumulated_steps:
             # Publish the last step that has left no accumulated gradients.
@@ -261,9 +265,11 @@ class StateSaver(Saver):
         return SaveStatus.SAVED if saved else SaveStatus.NOT_SAVED
 
     def _timed_save_is_due(self) -> bool:
-        """Advance both schedules, and return whether one of them has a save that the policy wants."""
+        """Advance the two schedules, by steps or time and by epochs. Return whether a save is due and wanted."""
         if self._asked_step == self._position.step:
-            return False
+            return False  # `save_is_due` has advanced them for this step, and has put the answer in `save_due`
+
+        # A checkpoint may come `lead_s` early, so that it can be written from this step's snapshot.
         lead_s = self._memory.checkpoint_lead_s(self._position.step)
         by_step_or_time = self.checkpoints.due(self._position.step, self.policy.find_other_save, lead_s)
         by_epoch = self._every_epochs.due()
@@ -275,8 +281,9 @@ class StateSaver(Saver):
         return False
 
     def on_any_rank(self, own: bool) -> bool:
-        """Return whether `own` is true on any rank, by a vote in which such a rank is not ready. Collective."""
-        # Without a checkpoint directory there is no vote, so only `own` counts.
+        """Return whether `own` is true on any rank. Collective."""
+        # This borrows the vote on saves, which passes only if all ranks are `ready`. Without a checkpoint directory it
+        # always passes, so that only `own` counts.
         return not self.checkpoints.agreed(ready=not own, late=False) or own
 
     # After the last step

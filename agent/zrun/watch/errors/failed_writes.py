@@ -105,6 +105,7 @@ def describe(errors: Sequence[BaseException]) -> dict[str, Any]:
         return {"file_without_space": str(write.file)}
 
     fields: dict[str, Any] = {"written_folders": list(_written_folders)}
+    # An errno names the cause by itself, so the report needs no code for an unexplained failure.
     if write.is_full or any(isinstance(error, OSError) and error.errno for error in errors):
         return fields
     fields["code"] = ErrorCode.WRITE_FAILED

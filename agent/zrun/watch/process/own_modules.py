@@ -43,6 +43,7 @@ def is_user_module(name: str) -> bool:
 
 def is_user_package(name: str) -> bool:
     """Whether a top-level name is the user's. It may also be a folder without `__init__.py`."""
+    # Such a folder is a namespace package: it has no `__file__`, and its `__path__` is of a private class of importlib.
     folders = _attributes(name).get("__path__") if file_of(name) is None else None
     if type(folders).__name__ != "_NamespacePath":
         return is_user_module(name)

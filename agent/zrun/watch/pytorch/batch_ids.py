@@ -43,7 +43,10 @@ class BatchNamer:
         """The rank reads a stream. A loader inside that stream gives its batches to it, and not to the script."""
 
     def read(self, iterator: Any, record: PassRecord) -> Observation:
-        """Show the batch that the rank waits for, and afterwards the one that the script has received."""
+        """Show the batch that the rank waits for, and afterwards the one that the script has received.
+
+        This generator surrounds one read. At its `yield`, it is sent the batch's content and the read's exception.
+        """
         if self._rank.names_batches:
             self._guard.disabled = True  # a Session names them from now on
             return
@@ -62,10 +65,13 @@ class BatchNamer:
         self._is_in_stream = False
 
         if record.is_stream and error is None:
-            # zrun's seek sets the iterator's count, and so does that of a StatefulDataLoader.
+            # `_num_yielded` is the batch's number even after a resume: zrun and StatefulDataLoader both restore it.
             self._reading = name_stream_batch(iterator._num_yielded, content)  # noqa: SLF001
-        elif record.indices is not self._indices:  # workers that deliver out of order, or a loader inside the dataset
+        elif record.indices is not self._indices:
+            # Another batch is shown than the one that was read. Either the workers deliver out of order, or the dataset
+            # has read from a loader of its own meanwhile.
             self._show_awaited(iterator, record.indices)
+
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
             self._pass_on_received(iterator, record, ends_pass=error is not None)
@@ -87,13 +93,17 @@ class BatchNamer:
         self._rank.show_batch(batch.id if batch is not None else None)
 
     def _pass_on_received(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
-        """After a read, work out which batches the script has received, and pass those on."""
+        """After a read, work out which batches the script has received, and have those shown and recorded."""
         received_batches = self._received
-        if received_batches.diverted is not None:  # this read is not for the script of this rank
+        # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks. Their batches are
+        # only collected, in the list `diverted`.
+        if received_batches.diverted is not None:
             if self._reading is not None:
                 received_batches.diverted.append(self._reading)
             return
-        # `parts` holds each listener's own state for the pass, under that state's class.
+
+        # Each pass gets a ReadAhead, which finds out whether a prefetcher stands between the loader and the script.
+        # It is kept in `parts`, where each listener stores its own state for the pass under that state's class.
         if ReadAhead not in record.parts:
             if self._reading is None and record.indices is None:  # nothing is known of any batch of this pass
                 self._rank.show_batch(None)
@@ -102,10 +112,13 @@ class BatchNamer:
 
         read_ahead = record.parts[ReadAhead]
         training = not (record.is_evaluation or self._rank.rereading)  # a resume rereads batches to skip them
+        # `ahead` is None until it is known. If it is 1, the read of batch 3 hands batch 2 to the script.
         if read_ahead.ahead is None:
-            learn_from_caller(read_ahead)
+            learn_from_caller(read_ahead)  # recognizes a plain `for` loop and the frameworks' loaders on the stack
+        # For other callers, ReadAhead infers it from which reads have a computation between them. `computed()` shows
+        # that by counting autograd's nodes and the updates. Outside training there are none, so assume no prefetcher.
         if not training and read_ahead.ahead is None:
-            read_ahead.ahead = 0  # an evaluation's computations cannot be seen
+            read_ahead.ahead = 0
 
         handed_out = read_ahead.received(self._reading, received_batches.computed())
         received_batches.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)

@@ -1,7 +1,8 @@
 """Makes a rank of a process that has joined one of the script's process groups.
 
-The process gets a new context, with its number in the group, the layer `watch`, and the tracking of its saves. It keeps
-its parent, and its handling of SIGTERM, with which the script may end it. agent/decisions/spawned.py is the other side.
+The process gets a new RankContext with its number in the group, the hooks of the layer `watch`, and the tracking of its
+saves. It keeps its parent, and its handling of SIGTERM, with which the script may end it. The agent follows such ranks
+in agent/decisions/spawned.py.
 
 joining.py calls a membership's `prepare` before each `init_process_group`, `join` after it, `leave` once the group is
 destroyed, and `end` when the process's function is over.
@@ -60,9 +61,11 @@ def new_membership(invitation: Path) -> "Membership | ScriptMembership":
 class Membership:
     """The part that a process below the script has in the script's process groups.
 
-    To become a rank, it needs a WorkerStart from the script. A worker, as of mp.spawn, gets that as it starts. Any
-    other process reads it from the *invitation*, a file that the script removes once it trains by itself. A process
-    without a WorkerStart is a helper, and stays as it is.
+    To become a rank, it needs a WorkerStart, in which the script describes the job. There are three cases:
+
+    - A worker, such as one of mp.spawn, gets its WorkerStart as it starts.
+    - Any other process reads it from the *invitation*, a file that the script removes once it trains by itself.
+    - A process that finds no WorkerStart is a *helper*, and stays as it is.
     """
 
     def __init__(self, invitation: Path) -> None:
@@ -86,16 +89,22 @@ class Membership:
             self._start = child.own_start()
             if self._start is not None:
                 return  # a worker, which was set up when it started
+
             self._start = self._read_invitation()
             if self._start is None:
-                return
-            child.set_up(replace(self._start, handover=None))  # its saves are tracked only once it has joined
-        # Look up how far earlier groups have trained. Before the rendezvous, this group has recorded no step yet.
+                return  # a helper
+            # Without the `handover`, the process's saves are not tracked yet. That begins once it has joined.
+            child.set_up(replace(self._start, handover=None))
+
+        # The process has just been invited, or is about to join another group. Look up how far earlier groups have
+        # trained. That must happen before the rendezvous, while the new group cannot have recorded a step.
         self._start = replace(self._start, trained_until=child.last_step_of_attempt(self._start))
 
     def _read_invitation(self) -> WorkerStart | None:
         try:
-            if trust.why_untrusted(self._invitation):  # the variable may have outlived its job
+            # The path comes from an environment variable, which may have outlived its job. Another user could since
+            # have put a file there.
+            if trust.why_untrusted(self._invitation):
                 return None
             start: WorkerStart = pickle.loads(self._invitation.read_bytes())  # noqa: S301 - trusted
         except FileNotFoundError:
@@ -120,6 +129,7 @@ class Membership:
         4. The process installs a rank's hooks, and starts its monitoring.
         """
         env.drop(env.INVITATION)  # the children of a rank only work for it
+        # These are the stdout and stderr that lead to zrun's logs so far, by file descriptor.
         streams = start.spools
         if self._rank is None:
             atexit.register(self._end_at_exit)

@@ -32,13 +32,15 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
 
     `run_dir` is given if a scheduler has started the agent for that run.
     """
+    # If a Slurm job of several nodes loses its *batch host*, the node with the batch script and the coordinator, the
+    # other nodes would idle until the time limit. So each watches for that loss, and then requeues the job.
     job = slurm_job.from_env()
     folder = RunFolder(run_dir) if run_dir is not None and slurm_job.node_count() > 1 else None
     if job is not None and folder is not None:
         batch_host.watch(folder, job)
 
     final_codes = FINAL_CODES_IN_SLURM if job else FINAL_CODES
-    running: list[subprocess.Popen[bytes]] = []
+    running: list[subprocess.Popen[bytes]] = []  # the current agent, or nothing during a pause
     stopping = False
 
     def forward(number: int, _frame: FrameType | None) -> None:
@@ -46,22 +48,25 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
         stopping |= number in (signal.SIGTERM, signal.SIGINT)
         for process in running:
             process.send_signal(number)
+        # A SIGTERM may mean that Slurm has killed the batch script.
         if number == signal.SIGTERM and job is not None and folder is not None:
             batch_host.look_now(folder, job)
 
     for number in FORWARDED_SIGNALS:
         signal.signal(number, forward)
 
+    # The pause doubles with each short-lived agent. With `streak=1`, that applies to the first one too.
     restarts = RestartTracker(*PAUSE_S, streak=1)
     while True:
         began = time.monotonic()
         with subprocess.Popen(argv) as process:
             running[:] = [process]
-            if stopping:
+            if stopping:  # the signal came while there was no agent to forward it to
                 process.terminate()
             code = process.wait()
         running.clear()
         if stopping or code in final_codes:
+            # Popen gives -N for a death by signal N, which a shell reports as 128 + N.
             return code if code >= 0 else 128 - code
 
         lived_s = time.monotonic() - began

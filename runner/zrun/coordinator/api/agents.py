@@ -158,6 +158,7 @@ def join(cluster: Cluster, hello: Hello) -> Link:
         node_entry = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
     elif node_entry.boot != hello.boot:
         # The agent has restarted. Journal the progress of the node's jobs before its old report is dropped.
+        # `shares` has, for each node, the names of the jobs that may use it.
         for name in sorted(cluster.shares.get(node_entry.node, set()) & cluster.live.keys()):
             cluster.record_progress(cluster.live[name])
         node_entry = node_entry.reborn(hello.boot, cluster.silence.now, cluster.clock.now())

@@ -55,7 +55,9 @@ class RankSettings:
     observe: bool = False
     """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
     torchrun_form: bool = False
+    """The job comes from a command line, such as torchrun's, and not from a job file."""
     keep_explicit: bool = False
+    """The job sets `keep_last`, which may equal the default."""
     transient: list[str] = field(default_factory=list)
     """Attributes that are neither restored nor reported."""
     save_every_explicit: bool = False

@@ -11,8 +11,9 @@ first success is the result. The write has failed only once no node can succeed 
 whose `step` is 0 unless a checkpoint was written. machine.py calls `take_result` or `advance_persisting` after every
 event.
 
-Before policy V8, only the first node with a snapshot wrote, and only at the job's end. Before V6, a snapshot was
-written even if zrun had refused to resume from it.
+The rules of earlier *policy* versions are kept, so that old journals replay unchanged. Before V8, only the first
+node with a snapshot wrote, and only at the job's end. Before V6, a snapshot was written even if zrun had refused to
+resume from it.
 """
 
 from dataclasses import replace
@@ -44,7 +45,7 @@ def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = F
         context.finish(conclusion.stage, conclusion.reason())
         return
 
-    # A write from the wait for a node may be under way, or done. One that has failed gets another try.
+    # `write_while_waiting` may have ordered a write already. Order another only if that one gave no checkpoint.
     write = _current_write(job)
     if write is None or (write.result is not None and not write.result.step):
         _order_write(job, holders)
@@ -61,7 +62,7 @@ def write_while_waiting(context: EventContext) -> None:
     job = context.job
     if job.policy < Policy.V8 or _current_write(job) is not None or _is_state_refused(job):
         return
-    # After a resume, the memory may hold steps that the user wants to go back on.
+    # Write only after a fault. After `zrun resume`, the snapshot may hold steps that the user wants to discard.
     if job.stage is Stage.RETRYING and job.rollback_step is None and (holders := _find_holders(job)):
         _order_write(job, holders)
 
@@ -89,6 +90,7 @@ def is_writer(job: Job, node: Member) -> bool:
 
 
 def _is_reachable(node: Member) -> bool:
+    """Return whether the node has reported to this coordinator (`fresh`), still has its lease, and is connected."""
     return node.fresh and not node.silent and not node.gone
 
 
@@ -109,9 +111,12 @@ def _is_state_refused(job: Job) -> bool:
 
 
 def _answer_of(job: Job, node: Member) -> Persisted | None:
-    """Return a writer's answer, or an error if it can no longer give one."""
+    """Return a writer's answer, an error if it can no longer give one, or None while it is awaited."""
     if node.persisted is not None and node.persisted.request == job.persist_requests:
         return node.persisted
+
+    # No answer will come if the node's agent has restarted, if a scheduler has killed all its processes (`fenced`), or
+    # if it has disconnected after announcing its shutdown.
     has_left = bool(node.gone) and node.leaving_in_s is not None
     if not is_writer(job, node) or node.fenced or has_left:
         return Persisted(job.persist_requests, error=f"the memory of {node.name} was lost")
@@ -136,6 +141,7 @@ def take_result(context: EventContext) -> Persisted | None:
     answers = [answer for name in write.writers if (answer := _answer_of(job, job.nodes[name])) is not None]
     # The best answer is a written checkpoint, then "a checkpoint was already as new", and last an error.
     result = max(answers, key=lambda answer: (answer.step, not answer.error), default=None)
+    # Without a written checkpoint, wait for the remaining writers, one of which may still succeed.
     if result is None or (not result.step and len(answers) < len(write.writers)):
         return None
 
@@ -188,7 +194,8 @@ def _finish(context: EventContext, result: Persisted) -> None:
 
     if result.step:
         written = f"the snapshot of step {result.step} was written to disk"
-        # A failure's reason is left as it is, because the verdict has a row for what was saved.
+        # `conclusion.saves` is the clause of the reason that describes the checkpoints, and is now out of date. A
+        # failure's reason has no such clause and gets none, because its verdict has a row for what was saved.
         saves = conclusion.saves and f"no final checkpoint was saved, but {written}"
         reason = conclusion.reason(saves)
     elif result.error:

@@ -13,45 +13,52 @@ from zrun.wire.report import Protection
 
 CODE: Final = "slow-saves"
 MIN_SHARE: Final = 0.05
+"""The share of the time that saves must take to be reported."""
 MIN_TOTAL_S: Final = 20.0
+"""Nothing is reported until the account covers this much time."""
 _UNLIKE: Final = 3.0
 """A save that takes this many times as long as another is of a different kind."""
 _WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
 
 
 class SlowSaveDetector:
-    """Measures whole cycles, from the end of the first long save to the end of a later one.
+    """Measures whole *cycles*, each of which is a stretch of training and the save that follows it.
 
-    A reading counts only once the training has gone on. So neither a single save nor the one at a job's end is
-    reported. The share must also hold for the whole attempt, because two saves may be close together by chance.
-    The finding is withdrawn once the attempt's share is below half the threshold.
+    The measurement runs from the end of the first save to the end of a later one, so a single save is never reported.
     """
 
     def __init__(self) -> None:
         self._last: Account | None = None
+        """The previous reading that was used."""
         self._origin: Account | None = None
-        """The reading after the first long save, which took `_first_save_s`."""
+        """The reading at which the cycles begin. The save just before it took `_first_save_s`."""
         self._first_save_s = 0.0
 
     def look(self, account: Account, protection: Protection | None) -> list[Finding]:
         """Take the account of the rank that saves longest, and return the finding or its withdrawal."""
         self._last = self._last or account
         latest = account.since(self._last)
+        # Use a reading only once the training has gone on, so that the save at a job's end is not reported.
         if latest.steps < 1:
             return []
         self._last = account
 
-        # The cycles begin after the first save, and begin again after a much longer one.
+        # The cycles begin after the first save. They begin again after a much longer one, as when the script has
+        # written a small file first, and now writes its first real checkpoint.
         if latest.parts_s[Part.SAVE] > _UNLIKE * self._first_save_s:
             self._origin = account
             self._first_save_s = latest.parts_s[Part.SAVE]
+
+        # Withdraw only well below the threshold, so that a share near it does not make the finding come and go.
         if account.share(Part.SAVE) < MIN_SHARE / 2:
             return [_WITHDRAWN]
         if self._origin is None or latest.share(Part.SAVE) < MIN_SHARE or account.total_s < MIN_TOTAL_S:
             return []
 
         cycles = account.since(self._origin)
+        # The share must also hold for the whole attempt, because two saves may be close together by chance.
         share = min(cycles.share(Part.SAVE), account.share(Part.SAVE))
+        # Much shorter saves do not show that the first, long one is repeated.
         has_recurred = _UNLIKE * cycles.parts_s[Part.SAVE] >= self._first_save_s
         if share < MIN_SHARE or not has_recurred:
             return []

@@ -1,7 +1,8 @@
 """Builds the identity of the command, or of the launch, that is about to run.
 
 The identity consists of its settings, its words and its variables. A launch includes the words of the command above it,
-its *caller*, so that equal launches of different commands stay apart.
+its *caller*, so that equal launches of different commands stay apart. For example, in `zrun bash sweep.sh` each call of
+torchrun in the shell script is a launch, and `bash sweep.sh` is its caller.
 
 A later command continues a run if their identities agree. The *settings* must be exactly equal, and are kept as one
 digest. The *words* of the command line and the variables are kept one by one, as Values. The Reader (reading.py) marks
@@ -31,7 +32,7 @@ class Caller:
     """The command above a launch.
 
     Attributes:
-        words: What identifies it.
+        words: The words of its command line that identify it.
         workdir: The directory in which it was given.
         added: The variables that it has set or changed for the launch.
 
@@ -47,8 +48,9 @@ class Invocation:
     """A command or a launch, as it was when it began. The files that it names may change afterwards.
 
     Attributes:
-        identity: With its texts in the clear. The words of a launch follow those of its caller.
-        caller: The caller's part of it, by which further nodes find the launches of their command.
+        identity: The whole identity, before its texts are replaced by digests for storage. The words of a launch follow
+            those of its caller.
+        caller: The identity of the caller alone. The job's other nodes use it to find the launches of their command.
         dated: The positions of the words that hold today's date.
 
     """

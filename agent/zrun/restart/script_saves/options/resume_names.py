@@ -14,27 +14,36 @@ from typing import Final
 from zrun.core.host.procfs import read_or_empty
 
 _PART: Final = "from|checkpoint|ckpt|path|file|dir|directory|folder|step|iter|iteration|epoch|training|last|latest"
+"""The words that may follow the verb in a setting's name."""
+
+# The three kinds of names, from the most certain to the least. recognition.py matches argparse's options against them.
 USUAL: Final = re.compile(rf"(auto_?)?resume(_({_PART}))*|(checkpoint|ckpt)_resume|continue_training")
+"""Matches names such as `resume`, `auto_resume` and `resume_from_checkpoint`."""
 RARER: Final = re.compile(
     rf"((from|do|is|if|use|enable|should|train|training)_)?resume(_({_PART}|train|run|model|state))*"
     rf"|continue(_({_PART}|train))+"
 )
+"""Also matches names such as `do_resume`, `resume_model` and `continue_from`."""
 VAGUE: Final = re.compile(rf"(restore|load)(_({_PART}))*|(from_)?(checkpoint|ckpt)(_(path|file))?|continue|c|r")
-"""Options that may as well name the weights to start from, or the place to save to."""
+"""Matches names such as `load_path` and `ckpt`, which may as well mean the initial weights or the place to save to."""
 
 _USES: Final = (
-    re.compile(r"""["']--([\w-]+)["']"""),  # click and typer
-    re.compile(r"\b(?:args|cfg|conf|config|opt|opts|flags|FLAGS|hparams)\.((?:\w+\.)*\w+)"),
-    re.compile(r"""\b(?:args|cfg|conf|config)(?:\[|\.get\()["'](\w+)["']"""),
+    re.compile(r"""["']--([\w-]+)["']"""),  # "--resume", as click and typer declare it
+    re.compile(r"\b(?:args|cfg|conf|config|opt|opts|flags|FLAGS|hparams)\.((?:\w+\.)*\w+)"),  # cfg.train.resume
+    re.compile(r"""\b(?:args|cfg|conf|config)(?:\[|\.get\()["'](\w+)["']"""),  # cfg["resume"] or cfg.get("resume")
 )
+"""The ways in which source code mentions a setting. Each captures its name."""
 _COUNTS: Final = re.compile(r"epoch|step|iter")
 _SETTING: Final = re.compile(r"\+*[\w.]+=")
+"""Matches the start of an argument in Hydra's syntax, such as `train.lr=0.1` or `+seed=1`."""
 _NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
 
 
 def guess_arguments(command_line: list[str]) -> str:
     """Return an example of `restart.args`, in the syntax of the command line, or "" if the script shows no name."""
+    # A setting such as `resume_epoch` takes a number, and not a checkpoint's path.
     names = [name for name in _names_in_use() if not _COUNTS.search(name)]
+    # Prefer a usual name, then a rarer one, and last the name that Lightning uses.
     likely = (name for pattern in (USUAL, RARER) for name in names if pattern.fullmatch(_last_part(name)))
     name = next(likely, "ckpt_path" if "ckpt_path" in names else "")
     if not name:
@@ -50,12 +59,14 @@ def guess_arguments(command_line: list[str]) -> str:
 
 
 def _last_part(name: str) -> str:
+    """Return a name in the form that the patterns expect: `train.resume-from` becomes `resume_from`."""
     return name.rpartition(".")[2].replace("-", "_")
 
 
 def _names_in_use() -> Iterator[str]:
     """Yield the settings that the files on this thread's stack mention, and the parameters of its functions."""
-    # With this frame in the list, a cycle would keep the script's variables alive after their function has returned.
+    # Leave out this function's own frame. It would form a reference cycle with `stack`, which would keep the script's
+    # variables alive after their function has returned.
     stack = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]  # noqa: SLF001 - documented
     codes = [
         frame.f_code
@@ -66,5 +77,6 @@ def _names_in_use() -> Iterator[str]:
         source = read_or_empty(Path(file))
         for use in _USES:
             yield from use.findall(source)
-    for code in codes:  # fire and jsonargparse make options of them
+    # The libraries fire and jsonargparse turn a function's parameters into options.
+    for code in codes:
         yield from code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]

@@ -1,4 +1,8 @@
-"""Finds the adapter of a module, and rejects engines that have none. Imports no engine."""
+"""Finds the adapter of a module, and rejects engines that have none. Imports no engine.
+
+An *engine*, such as DeepSpeed or FSDP1, wraps a model and keeps the training state in tensors of its own. Its *adapter*
+gives zrun access to that state.
+"""
 
 from collections.abc import Iterable
 from functools import lru_cache

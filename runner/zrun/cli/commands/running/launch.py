@@ -193,7 +193,7 @@ def launch(
         # Let the ranks use this shell's Python, in case zrun is installed apart from it.
         spec = with_active_python(spec, env.snapshot())
     runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
-    additions = job_input.additions(spec)
+    additions = job_input.additions(spec)  # what the command line and this shell have added to the job file
 
     if on == "slurm" and allocation is None:
         return _submit_to_slurm(

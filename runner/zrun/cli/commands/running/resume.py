@@ -117,7 +117,7 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
     """Read the stored spec. Keeps its `allow_changed` unless new keys are given."""
     spec = read_json(target.folder.spec_json) if target.folder else {}
     record = slurm_record.read(target.folder)
-    # If no allocation has begun since the submission, only the submission has the current spec.
+    # `restarts` is None until the submitted Slurm job has begun the run. So far, only the submission has the new spec.
     if record is not None and record["submission"] is not None and record["restarts"] is None:
         spec = record["submission"]["resumed_spec"] or record["submission"]["spec"]
     if not spec:
@@ -205,6 +205,8 @@ def _resume_embedded(
     check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
 
     state = read_state(folder)
+    # Refuse a run that is still live or has nothing left to do. Even if its state is final or its coordinator is gone,
+    # Slurm may be about to continue it in another allocation.
     if target.final() or not coordinator_responds(folder):
         _check_not_held(target)
     if state == JobState.SUCCEEDED and not rollback:
@@ -223,13 +225,14 @@ def _resume_embedded(
         _submit_again(target, spec_from_dict(spec_json), rollback)
         return follow([folder], detach=detach, as_json=as_json)
 
+    # Resume on this machine. First make the remaining checks, and then prepare the run directory.
     slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec_json).secret_names)
     _restore_environment(folder, spec_from_dict(spec_json), repeated_flags)
     inherited.print_warnings(spec_json)
 
-    # `fenced` names who has made sure that the earlier ranks are dead, if anybody has.
+    # If Slurm has killed the earlier ranks, the job is `fenced`, and need not wait for their leases to expire.
     prepare_resume(folder, spec_json, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
     runs.move_to_slurm_job(folder)
     slurm_runs.begin(folder)
@@ -253,5 +256,6 @@ def _resume_embedded(
         start=make_starter(folder, lambda: None),
     ).run()
     if read_state(folder) == JobState.SUCCEEDED:
+        # The record beside the checkpoints must not lead a later command to this finished run.
         command_record.withdraw(folder)
     return code
