@@ -34,14 +34,21 @@ def to_store(changes: Mapping[str, str | None], spec: JobSpec) -> tuple[dict[str
     withheld = []
     for name, value in changes.items():
         # A known secret within the value is replaced by a reference to its name, which `restore` resolves again.
-        text = value and secret_references.hide(value, secrets)
+        text = secret_references.hide(value, secrets) if value else value
         if not env.is_text(name) or env.is_reserved(name):
-            continue
-        if text and (name in secrets or looks_secret(name) or find_secrets((text,)) or not env.is_text(text)):
+            continue  # the name is not valid UTF-8, or zrun sets this variable in each rank anyway
+        if text and _must_withhold(name, text, secrets):
             withheld.append(name)
         else:
             stored[name] = text
     return stored, withheld
+
+
+def _must_withhold(name: str, text: str, secrets: Mapping[str, str]) -> bool:
+    """Whether a variable may hold a credential, or has a value that is not valid UTF-8."""
+    if name in secrets or looks_secret(name) or find_secrets((text,)):
+        return True
+    return not env.is_text(text)
 
 
 def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
@@ -66,7 +73,7 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
     reader = Reader(Path(spec.workdir), env.snapshot(), began=0.0)  # so that every file is read by its content
     for text, recorded in values:
         if text and recorded and not _is_as_prepared(text, recorded, reader, Path(spec.workdir)):
-            raise NotRepeatableError(f"its command had made {text.rpartition('=')[2]}, which is gone or has changed")
+            raise NotRepeatableError(f"its command had made {_path_in(text)}, which is gone or has changed")
 
     env.change(restored)
     return sorted(restored)
@@ -76,4 +83,11 @@ def _is_as_prepared(text: str, before: Value, reader: Reader, workdir: Path) -> 
     """Whether a file that the command had written has the same content, and a temporary one still exists."""
     if before.is_written:
         return reader.value(text, "", by_command=True).content == before.content
-    return not before.content or (workdir / text.rpartition("=")[2]).exists()
+    if before.content:  # any other Value has a content only if it names a temporary file or folder
+        return (workdir / _path_in(text)).exists()
+    return True
+
+
+def _path_in(text: str) -> str:
+    """Return `a.yaml` for both `--config=a.yaml` and `a.yaml`."""
+    return text.rpartition("=")[2]

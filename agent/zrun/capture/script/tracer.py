@@ -67,10 +67,11 @@ class Feeders:
             variables = frames.live_variables_of(frame)
             name = f"{frame.f_code.co_name}(generator {number})"
             assign = partial(frames.assign, frame)
-            scopes.append(Scope(name, variables, assign, frozenset(variables), frame.f_lasti))
+            # All these variables are `late`: the loop assigns them, so a restart's set-up may not have made them.
+            scopes.append(Scope(name, variables, assign, late=frozenset(variables), position=frame.f_lasti))
         if self._objects:
             objects = {f"iterator{number}": iterator for number, iterator in enumerate(self._objects)}
-            scopes.append(Scope("(header)", objects, lambda _: None, frozenset(objects)))
+            scopes.append(Scope("(header)", objects, assign=lambda _: None, late=frozenset(objects)))
         return scopes
 
     def counters(self) -> list[Any]:

@@ -65,12 +65,12 @@ class VariableClocks(Clocks):
         answer for "start" has "time".
         """
         if (owner, attribute) not in self._calls:
-            words = self._words_in(attribute)
-            copied = [word for name, is_call in words if not is_call for word in self._words_in(name)]
+            words = self._words_assigned_to(attribute)
+            copied = [word for name, is_call in words if not is_call for word in self._words_assigned_to(name)]
             self._calls[owner, attribute] = {name for name, is_call in (*words, *copied) if is_call}
         return self._calls[owner, attribute]
 
-    def _words_in(self, name: str) -> list[tuple[str, str]]:
+    def _words_assigned_to(self, name: str) -> list[tuple[str, str]]:
         """Return the words that are assigned to a name. `start = now() + gap` gives [("now", "("), ("gap", "")]."""
         return [word for value in self._assigned.get(name, ()) for word in _WORD.findall(value)]
 

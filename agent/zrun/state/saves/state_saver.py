@@ -145,12 +145,12 @@ class StateSaver(Saver):
         To *claim* the checkpoint directory is to invalidate what earlier attempts have saved beyond this step. If
         `claims` is False, the caller must call `checkpoints.claim` itself before any save.
         """
-        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        self._set_strategy(strategy, data_rank)
         self.checkpoints.adopt(fingerprint, self._position.step, claims=claims)
 
     def restore(self, fingerprint: dict[str, Any], total: int | None, strategy: str, data_rank: int) -> Progress | None:
         """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""
-        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        self._set_strategy(strategy, data_rank)
         began_at = time.monotonic()
         restored = self.checkpoints.restore(fingerprint, total)
         step = restored.progress.step if restored.progress else 0
@@ -170,6 +170,10 @@ class StateSaver(Saver):
         if step:
             verifier_of(self._context).restored(self._state(), step)
         return restored.progress
+
+    def _set_strategy(self, strategy: str, data_rank: int) -> None:
+        """Use the caller's `strategy`, unless ranks hold different parts of the model, as in a pipeline. Collective."""
+        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
 
     def save_initial(self, restored: Progress | None) -> None:
         """Start the schedule of checkpoints, and write the first one if the job has none."""
@@ -284,7 +288,8 @@ class StateSaver(Saver):
         """Return whether `own` is true on any rank. Collective."""
         # This borrows the vote on saves, which passes only if all ranks are `ready`. Without a checkpoint directory it
         # always passes, so that only `own` counts.
-        return not self.checkpoints.agreed(ready=not own, late=False) or own
+        is_false_everywhere = self.checkpoints.agreed(ready=not own, late=False)
+        return not is_false_everywhere or own
 
     # After the last step
 
@@ -321,7 +326,9 @@ class StateSaver(Saver):
         return self._accumulated_steps > 0
 
     def _progress(self) -> Progress:
-        return replace(self._position.progress(), cursor=self._position.cursor_later()(), strategy=self._strategy)
+        progress = self._position.progress()
+        build_cursor = self._position.cursor_later()
+        return replace(progress, cursor=build_cursor(), strategy=self._strategy)
 
     def _update_memory_tier(self) -> None:
         progress = self._position.progress()

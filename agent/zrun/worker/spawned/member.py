@@ -208,7 +208,7 @@ class ScriptMembership:
         # Nothing changes if the job has several ranks anyway, or if the group has no other member.
         if script.world_size > 1 or size == 1:
             return
-        if number:
+        if number != 0:
             if script_children.living_workers():
                 script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
             return

@@ -62,7 +62,7 @@ def write_while_waiting(context: EventContext) -> None:
     job = context.job
     if job.policy < Policy.V8 or _current_write(job) is not None or _is_state_refused(job):
         return
-    # Write only after a fault. After `zrun resume`, the snapshot may hold steps that the user wants to discard.
+    # Write only before a retry. After `zrun resume`, the snapshot may hold steps that the user wants to discard.
     if job.stage is Stage.RETRYING and job.rollback_step is None and (holders := _find_holders(job)):
         _order_write(job, holders)
 
@@ -105,8 +105,10 @@ def _find_holders(job: Job) -> list[Member]:
 def _is_state_refused(job: Job) -> bool:
     """Return whether zrun has refused to resume from its own saved state, and no later attempt has saved anew."""
     for attempt in reversed(job.attempts):
-        if attempt.state_refused or (attempt.protection is not None and attempt.protection.saver == "zrun"):
-            return attempt.state_refused
+        if attempt.state_refused:
+            return True
+        if attempt.protection is not None and attempt.protection.saver == "zrun":
+            return False  # zrun was saving the state in this attempt, so an earlier refusal no longer matters
     return False
 
 
@@ -196,7 +198,7 @@ def _finish(context: EventContext, result: Persisted) -> None:
         written = f"the snapshot of step {result.step} was written to disk"
         # `conclusion.saves` is the clause of the reason that describes the checkpoints, and is now out of date. A
         # failure's reason has no such clause and gets none, because its verdict has a row for what was saved.
-        saves = conclusion.saves and f"no final checkpoint was saved, but {written}"
+        saves = f"no final checkpoint was saved, but {written}" if conclusion.saves else ""
         reason = conclusion.reason(saves)
     elif result.error:
         reason = f"{conclusion.reason()}; the newest snapshot could not be written to disk: {result.error}"

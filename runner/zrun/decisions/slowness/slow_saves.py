@@ -16,7 +16,7 @@ MIN_SHARE: Final = 0.05
 """The share of the time that saves must take to be reported."""
 MIN_TOTAL_S: Final = 20.0
 """Nothing is reported until the account covers this much time."""
-_UNLIKE: Final = 3.0
+_OTHER_KIND_RATIO: Final = 3.0
 """A save that takes this many times as long as another is of a different kind."""
 _WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
 
@@ -37,29 +37,29 @@ class SlowSaveDetector:
     def look(self, account: Account, protection: Protection | None) -> list[Finding]:
         """Take the account of the rank that saves longest, and return the finding or its withdrawal."""
         self._last = self._last or account
-        latest = account.since(self._last)
+        since_last = account.since(self._last)
         # Use a reading only once the training has gone on, so that the save at a job's end is not reported.
-        if latest.steps < 1:
+        if since_last.steps < 1:
             return []
         self._last = account
 
         # The cycles begin after the first save. They begin again after a much longer one, as when the script has
         # written a small file first, and now writes its first real checkpoint.
-        if latest.parts_s[Part.SAVE] > _UNLIKE * self._first_save_s:
+        if since_last.parts_s[Part.SAVE] > _OTHER_KIND_RATIO * self._first_save_s:
             self._origin = account
-            self._first_save_s = latest.parts_s[Part.SAVE]
+            self._first_save_s = since_last.parts_s[Part.SAVE]
 
         # Withdraw only well below the threshold, so that a share near it does not make the finding come and go.
         if account.share(Part.SAVE) < MIN_SHARE / 2:
             return [_WITHDRAWN]
-        if self._origin is None or latest.share(Part.SAVE) < MIN_SHARE or account.total_s < MIN_TOTAL_S:
+        if self._origin is None or since_last.share(Part.SAVE) < MIN_SHARE or account.total_s < MIN_TOTAL_S:
             return []
 
         cycles = account.since(self._origin)
         # The share must also hold for the whole attempt, because two saves may be close together by chance.
         share = min(cycles.share(Part.SAVE), account.share(Part.SAVE))
         # Much shorter saves do not show that the first, long one is repeated.
-        has_recurred = _UNLIKE * cycles.parts_s[Part.SAVE] >= self._first_save_s
+        has_recurred = _OTHER_KIND_RATIO * cycles.parts_s[Part.SAVE] >= self._first_save_s
         if share < MIN_SHARE or not has_recurred:
             return []
 

@@ -120,6 +120,9 @@ def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | N
     the four tasks are the nodes of one job, they share a run, and the number is left out.
     """
     array_task = [variables.get(name) for name in _ARRAY_TASK]
-    # The job's nodes are only some of the tasks of this `srun`, which may thus be running other jobs too.
-    is_part_of_step = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
-    return [array_task, [variables.get(name, "0") for name in _COPY_INDEX if spec.nodes_max == 1 or is_part_of_step]]
+
+    # With `joins_tasks`, each node is one task of an `srun`. If that has further tasks, they may form other jobs.
+    shares_srun = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
+    if spec.nodes_max == 1 or shares_srun:
+        return [array_task, [variables.get(name, "0") for name in _COPY_INDEX]]
+    return [array_task, []]

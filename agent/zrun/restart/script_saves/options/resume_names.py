@@ -27,14 +27,14 @@ RARER: Final = re.compile(
 VAGUE: Final = re.compile(rf"(restore|load)(_({_PART}))*|(from_)?(checkpoint|ckpt)(_(path|file))?|continue|c|r")
 """Matches names such as `load_path` and `ckpt`, which may as well mean the initial weights or the place to save to."""
 
-_USES: Final = (
+_MENTIONS: Final = (
     re.compile(r"""["']--([\w-]+)["']"""),  # "--resume", as click and typer declare it
     re.compile(r"\b(?:args|cfg|conf|config|opt|opts|flags|FLAGS|hparams)\.((?:\w+\.)*\w+)"),  # cfg.train.resume
     re.compile(r"""\b(?:args|cfg|conf|config)(?:\[|\.get\()["'](\w+)["']"""),  # cfg["resume"] or cfg.get("resume")
 )
 """The ways in which source code mentions a setting. Each captures its name."""
-_COUNTS: Final = re.compile(r"epoch|step|iter")
-_SETTING: Final = re.compile(r"\+*[\w.]+=")
+_COUNTER_WORD: Final = re.compile(r"epoch|step|iter")
+_HYDRA_OVERRIDE: Final = re.compile(r"\+*[\w.]+=")
 """Matches the start of an argument in Hydra's syntax, such as `train.lr=0.1` or `+seed=1`."""
 _NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
 
@@ -42,18 +42,18 @@ _NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
 def guess_arguments(command_line: list[str]) -> str:
     """Return an example of `restart.args`, in the syntax of the command line, or "" if the script shows no name."""
     # A setting such as `resume_epoch` takes a number, and not a checkpoint's path.
-    names = [name for name in _names_in_use() if not _COUNTS.search(name)]
+    names = [name for name in _names_in_use() if not _COUNTER_WORD.search(name)]
     # Prefer a usual name, then a rarer one, and last the name that Lightning uses.
     likely = (name for pattern in (USUAL, RARER) for name in names if pattern.fullmatch(_last_part(name)))
     name = next(likely, "ckpt_path" if "ckpt_path" in names else "")
     if not name:
         return ""
 
-    has_settings = any(map(_SETTING.match, command_line))
+    has_overrides = any(map(_HYDRA_OVERRIDE.match, command_line))
     has_options = any(word.startswith("--") for word in command_line)
     # A program may import Hydra and still parse its options itself.
     runs_in_hydra = any(frame.f_globals.get("__name__") == "hydra.main" for frame, _ in traceback.walk_stack(None))
-    if runs_in_hydra or (has_settings and not has_options):
+    if runs_in_hydra or (has_overrides and not has_options):
         return f"{name}={{checkpoint}}"
     return f"--{name} {{checkpoint}}"
 
@@ -75,8 +75,8 @@ def _names_in_use() -> Iterator[str]:
     ]
     for file in dict.fromkeys(code.co_filename for code in codes):
         source = read_or_empty(Path(file))
-        for use in _USES:
-            yield from use.findall(source)
+        for mention in _MENTIONS:
+            yield from mention.findall(source)
     # The libraries fire and jsonargparse turn a function's parameters into options.
     for code in codes:
         yield from code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]

@@ -253,7 +253,7 @@ def _resume_embedded(
         as_json=as_json,
         detach=detach,
         continued=True,
-        start=make_starter(folder, lambda: None),
+        start=make_starter(folder, begun=lambda: None),
     ).run()
     if read_state(folder) == JobState.SUCCEEDED:
         # The record beside the checkpoints must not lead a later command to this finished run.
